@@ -11,6 +11,7 @@ from consensus.log.wal import Wal
 from consensus.raft.identity import Fingerprint, load_identity
 from consensus.system import atomic_file
 from consensus.system.directories import make_directory, remove_file
+from node.features.operations.members.handover_files import rename_file, replace_end
 from node.runtime.damaged_copies import DAMAGED_DIRECTORY, keep_copy
 from node.runtime.data_swap import PREVIOUS_DIRECTORY, finish_swap, swap_entries
 
@@ -120,6 +121,36 @@ class DamagedCopyScenario:
         """Check that the original or its copy exists."""
         places = [directory / "state", *directory.glob(f"{DAMAGED_DIRECTORY}/*")]
         assert any(_files(place) == {"database": b"damaged"} for place in places), "the damaged database is lost"
+
+
+class HandoverScenario:
+    """Receives the audit file and the database of a member that leaves."""
+
+    name: ClassVar[str] = "handover"
+    covers: ClassVar[tuple[str, ...]] = ("node/features/operations/members/handover_files.py",)
+    dense_changes: ClassVar[int] = 999
+    repeats: ClassVar[int] = 2
+
+    def prepare(self, directory: Path) -> None:
+        """Do nothing: the member has no such files yet."""
+
+    def run(self, directory: Path, ack: RecordAck) -> None:
+        """Write an audit file in two parts, and a database under a temporary name."""
+        for offset, content in enumerate((b"a", b"b")):
+            replace_end(directory / "audit" / "records", offset, content, 0)
+        ack(("audit", "records"))
+
+        replace_end(directory / "pulls" / "snapshot", 0, b"ab", 0)
+        rename_file(directory / "pulls" / "snapshot", directory / "pulls" / "database")
+        ack(("pulls", "database"))
+
+    def resume(self, directory: Path, ack: RecordAck) -> None:
+        """Do nothing: the leader would continue the handover."""
+
+    def check(self, directory: Path, acks: Sequence[Ack]) -> None:
+        """Check that each acknowledged file is whole."""
+        for folder, name in acks:
+            assert _files(directory / str(folder)).get(str(name)) == b"ab", f"the file {name} is lost"
 
 
 class FileRemovalScenario:

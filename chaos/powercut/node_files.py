@@ -21,6 +21,7 @@ from chaos.powercut.member_files import (
     DataSwapScenario,
     EmptyDataSwapScenario,
     FileRemovalScenario,
+    HandoverScenario,
     MemberIdentityScenario,
 )
 from chaos.powercut.raft_files import LogRestartScenario, LogTruncationScenario, VoteScenario
@@ -386,6 +387,7 @@ SCENARIOS: tuple[PowerCutScenario, ...] = (
     PendingRecordScenario(),
     DamagedCopyScenario(),
     FileRemovalScenario(),
+    HandoverScenario(),
     BackupDirectoryScenario(),
     LayoutScenario(),
 )

@@ -59,8 +59,9 @@ WITHOUT_CONTENT = """
     get_project_transfers list_blob_reads list_deleted_repositories
     start_authorization start_check start_device_login start_migration state-check store_key undrain_region
     update_member upgrade version delete_unknown_blobs get_unknown_blobs purge_blobs scan_store
-    backup-report backup_destination check_backup_archive run_backup_schedule
+    backup-report backup_destination check_backup_archive run_backup_schedule resume_outbound list_mirror_conflicts
     list_warmings preview_warming start_warming get_warming cancel_warming pulled_images store_room warming_progress
+    list_files read_part write_part
     store-publisher write-intents commit_pending set_up_advisories get_scanners import_pull_times member_scanner
 """
 # Members copy blobs to each other by digest. tests/node/multiregion crosses these entry points with residency rules.

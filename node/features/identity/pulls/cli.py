@@ -43,5 +43,10 @@ def _notes(result: ImageConsumers) -> Iterator[str]:
         yield "the list is cut, because there are too many consumers; `meridian audit list` has every pull"
     if result.missing_members:
         yield f"consumers may be missing, because these members did not respond: {', '.join(result.missing_members)}"
+    if result.lost_members:
+        yield f"consumers may be missing, because these members were lost: {', '.join(result.lost_members)}"
+    shared = sorted({consumer.address for consumer in result.consumers or () if consumer.is_shared})
+    if shared:
+        yield f"these clients pulled another index that shares a platform with it: {', '.join(shared[:MAX_ROWS])}"
     if result.hidden_repositories:
         yield f"consumers are hidden without the permission audit on {', '.join(result.hidden_repositories)}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from functools import partial
@@ -16,10 +17,11 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock, sqlite
 from node.access import Action, Caller
 from node.cluster.calls import MemberContext, peer_call
+from node.cluster.former_members import former_members, record_gaps
 from node.errors import Conflict, NotFound
 from node.features.content.catalog.digests import MAX_REPOSITORIES, DigestSearch, visible_manifests
 from node.features.identity.pulls import queries
-from node.features.identity.pulls.file import wait_for_gateways, with_file
+from node.features.identity.pulls.file import wait_for_gateways, with_file, with_former_file
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
@@ -41,6 +43,7 @@ class Consumer(Schema, frozen=True):
         address: The IP address, as in the audit trail.
         client: The start of its User-Agent header, which the client chooses.
         count: Its pulls. The requests for an index and for its platforms count as one.
+        is_shared: Whether it has only pulled a platform of the index, through another index that has it too.
     """
 
     principal: str
@@ -50,6 +53,7 @@ class Consumer(Schema, frozen=True):
     count: int
     last_time: Time
     repository: str
+    is_shared: bool = False
 
 
 class ImageConsumers(Schema, frozen=True):
@@ -60,12 +64,14 @@ class ImageConsumers(Schema, frozen=True):
         hidden_repositories: The repositories whose consumers are left out, because the caller may not audit them.
         missing_members: The members whose consumers are left out, because they did not respond.
         is_truncated: Whether further consumers are left out, because there are too many.
+        lost_members: The members that were removed lately without their consumers.
     """
 
     consumers: tuple[Consumer, ...] | None
     hidden_repositories: tuple[str, ...]
     missing_members: tuple[str, ...]
     is_truncated: bool
+    lost_members: tuple[str, ...] = ()
 
 
 class PulledImage(Schema, frozen=True):
@@ -129,7 +135,10 @@ async def collect_consumers(services: Services, repositories: Sequence[str], dig
 
     ranked = _ranked(consumers)
     listed = sorted(ranked[:MAX_CONSUMERS], key=lambda consumer: consumer.last_time, reverse=True)
-    return ImageConsumers(tuple(listed), hidden, tuple(sorted(missing)), is_truncated or len(ranked) > MAX_CONSUMERS)
+    is_truncated |= len(ranked) > MAX_CONSUMERS
+    gaps = await services.read_local(partial(record_gaps, since_ms=clock.cluster_ms() - queries.CONSUMER_DAYS * DAY_MS))
+    lost = tuple(gap.member for gap in gaps)
+    return ImageConsumers(tuple(listed), hidden, tuple(sorted(missing)), is_truncated, lost)
 
 
 def _pulled_images(caller: Caller, repositories: Sequence[str], digest: Digest, txn: ReadTxn) -> list[PulledImage]:
@@ -148,40 +157,49 @@ def _pulled_images(caller: Caller, repositories: Sequence[str], digest: Digest, 
 
 @peer_call("pulls/consumers", processing_seconds=lambda _: 0.5, needs_store=False)
 async def member_consumers(context: MemberContext, query: ConsumersQuery) -> MemberConsumers:
-    """Return the consumers that the member has served until now."""
+    """Return the consumers that the member has served until now, and those that former members have left to it."""
     member = context.this_member
-    relatives = await member.read_local(lambda txn: [_with_relatives(txn, image) for image in query.images])
+    data_dir = member.state_dir.parent
+    relatives = await member.read_local(lambda txn: [_relatives_of(txn, image) for image in query.images])
+    consumers: list[Consumer] = []
 
-    def read(connection: sqlite.Connection) -> MemberConsumers:
-        consumers = []
-        is_truncated = False
-        for image, digests in zip(query.images, relatives, strict=True):
+    def read(region: str, connection: sqlite.Connection) -> bool:
+        """Add the consumers in one file, and return whether it has omitted any."""
+        has_omitted = False
+        for image, (whole, entries) in zip(query.images, relatives, strict=True):
             for name in image.names:
-                rows = queries.read_consumers(connection, name, digests, MAX_CONSUMERS + 1)
-                consumers += [_consumer(row, member.region, image.repository) for row in rows]
-                is_truncated |= queries.has_omitted_consumers(connection, name, digests)
-
-        ranked = _ranked(consumers)
-        sent = _fitting_in_reply(ranked[:MAX_CONSUMERS])
-        return MemberConsumers(member.member, member.region, sent, is_truncated or len(sent) < len(ranked))
+                rows = queries.read_consumers(connection, name, whole, entries, MAX_CONSUMERS + 1)
+                consumers.extend(_consumer(row, region, image.repository) for row in rows)
+                has_omitted |= queries.has_omitted_consumers(connection, name, [*whole, *entries])
+        return has_omitted
 
     await wait_for_gateways()
     try:
-        return await with_file(member.state_dir.parent, read)
+        is_truncated = await with_file(data_dir, partial(read, member.region))
+        for former in await asyncio.to_thread(former_members, data_dir):
+            is_truncated |= await with_former_file(former.directory, partial(read, former.region)) or False
     except sqlite.Error, OSError:
         return MemberConsumers(member.member, member.region, None)
 
+    ranked = _ranked(consumers)
+    sent = _fitting_in_reply(ranked[:MAX_CONSUMERS])
+    return MemberConsumers(member.member, member.region, sent, is_truncated or len(sent) < len(ranked))
 
-def _with_relatives(txn: ReadTxn, image: PulledImage) -> list[str]:
+
+def _relatives_of(txn: ReadTxn, image: PulledImage) -> tuple[list[str], list[str]]:
+    """Return an image with the indexes that contain it, and its entries."""
     repository = txn.repository_id(RepositoryName.parse(image.repository))
     digest = Digest.parse(image.digest)
     indexes = parent_indexes(txn, repository, digest, MAX_RELATIVES)
     entries = children(txn, repository, digest)[:MAX_RELATIVES]
-    return [str(relative) for relative in (digest, *indexes, *entries)]
+    return [str(whole) for whole in (digest, *indexes)], list(map(str, entries))
 
 
 def _consumer(row: queries.ConsumerRow, region: str, repository: str) -> Consumer:
-    return Consumer(row.principal, region, row.address, row.client, row.pulls, timestamp(row.last_ms), repository)
+    last_time = timestamp(row.last_ms)
+    return Consumer(
+        row.principal, region, row.address, row.client, row.pulls, last_time, repository, bool(row.is_shared)
+    )
 
 
 def _ranked(consumers: Iterable[Consumer]) -> list[Consumer]:

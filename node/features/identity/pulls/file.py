@@ -104,6 +104,18 @@ async def with_file[T](data_dir: Path, function: Callable[[sqlite.Connection], T
     return await asyncio.to_thread(run)
 
 
+async def with_former_file[T](directory: Path, function: Callable[[sqlite.Connection], T]) -> T | None:
+    """Run a function that only reads on the file of a removed member. Return None if there is no such file."""
+
+    def run() -> T | None:
+        if not (directory / USAGE_FILE).exists():
+            return None
+        with closing(sqlite.connect(directory / USAGE_FILE, "ro")) as connection:
+            return function(connection)
+
+    return await asyncio.to_thread(run)
+
+
 async def wait_for_gateways() -> None:
     """Wait until this member's gateways have had the time to write the pulls and counts that they have now."""
     await asyncio.sleep(2 * FLUSH_SECONDS)

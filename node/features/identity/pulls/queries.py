@@ -61,24 +61,26 @@ class ImagePulls(NamedTuple):
 
 
 class ConsumerRow(NamedTuple):
-    """The pulls of an image by one client."""
+    """The pulls of an image by one client. `is_shared` is 1 if it got only entries, through another index."""
 
     principal: str
     address: str
     client: str
     pulls: int
     last_ms: int
+    is_shared: int
 
 
 def read_consumers(
-    connection: sqlite.Connection, name: NameTimes, digests: Sequence[str], limit: int
+    connection: sqlite.Connection, name: NameTimes, whole: Sequence[str], entries: Sequence[str], limit: int
 ) -> list[ConsumerRow]:
     """Return up to `limit` clients that have pulled any of an image's manifests: the latest of each principal first."""
     query = f"""
-        SELECT principal, address, client, max(sum(direct_pulls), max(pulls)), max(last_ms) AS time_ms FROM consumers
+        SELECT principal, address, client, max(sum(direct_pulls), max(pulls)), max(last_ms) AS time_ms,
+        NOT max(direct_pulls > 0 OR digest IN (SELECT value FROM json_each(?))) FROM consumers
         WHERE {_OF_IMAGE} AND last_ms BETWEEN ? AND ? GROUP BY principal, address, client
         ORDER BY row_number() OVER (PARTITION BY principal ORDER BY max(last_ms) DESC), time_ms DESC LIMIT ?"""  # noqa: S608
-    values = (name.name, _json(digests), name.since_ms, name.until_ms, limit)
+    values = (_json(whole), name.name, _json([*whole, *entries]), name.since_ms, name.until_ms, limit)
     return [ConsumerRow(*row) for row in connection.execute(query, values)]
 
 

@@ -14,13 +14,16 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from consensus.state.commands.usage import DAY_MS
 from consensus.state.read.cluster import get_membership
 from consensus.state.read.resources import list_resources
 from consensus.state.read.view import ReadTxn
+from consensus.system import clock
 from consensus.version import SAFE_DEFAULTS_VERSION
 from node.access import Action
 from node.auth.join_tokens import short_id
 from node.config.schema import Config
+from node.features.identity.audit.checkpoints import new_key
 from node.features.operations.enrollment import authority
 from node.features.operations.enrollment.authority import Authority, StoredCa, get_authority
 from node.features.operations.enrollment.tokens import read_tokens
@@ -101,6 +104,7 @@ def _read_exposed(kinds: Iterable[ResourceKind[Any]], txn: ReadTxn) -> ExposedKe
         cluster_keys=membership_to_cover(txn) is not None,
         join_tokens=tuple(token_ids),
         secrets=tuple(_exposed_resources(txn, kinds)),
+        audit_key=new_key(txn, since_ms=clock.cluster_ms() - 7 * DAY_MS),
     )
 
 

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from consensus.model.projects import qualified_name
+from node.cluster.outbound_pause import PAUSED_WORK, RESUME_ADVICE
 from node.cluster.store_owner import FOREIGN
 from node.config.addresses import is_loopback, member_addresses, split_address
 from node.config.loader import unreachable_listeners
@@ -226,6 +227,9 @@ def check_cluster(status: ClusterStatus, now_ms: int) -> Iterator[Finding]:
         problem = f"without {', '.join(down)}, the failure of one more voter would stop all writes"
         yield Finding("warning", "voters", problem, "Correct the errors in this list first.")
 
+    if status.paused_by_backup:
+        problem = f"{PAUSED_WORK} are paused since the restore of backup {status.paused_by_backup}"
+        yield Finding("warning", "restore", problem, RESUME_ADVICE)
     for warning in status.warnings:
         fix = "Use 3 or 5 voters in different regions: see docs/how-to/manage-members.md."
         yield Finding("warning", "voters", warning, fix)
@@ -335,6 +339,12 @@ def check_exposed_keys(exposed: ExposedKeys) -> Iterator[Finding]:
         yield Finding("warning", "keys", f"{problem}, whose rotation waits for {', '.join(exposed.unreachable)}", fix)
     elif exposed.ca:
         yield Finding("hint", "keys", f"{problem}, which is being rotated", "Check again in a minute.")
+
+    if exposed.audit_key:
+        problem = f"the audit trail and the evidence of drills are now signed with the key {exposed.audit_key}"
+        yield Finding(
+            "hint", "keys", problem, "Give it to your auditors. The old key still verifies what it has signed."
+        )
 
     # Only the operator knows whether the disk still exists, and the cluster cannot replace these by itself.
     if exposed.join_tokens:

@@ -51,6 +51,7 @@ class ExposedKeys(Schema, frozen=True):
         unreachable: The members that the replacement of the CA waits for, because they do not respond.
         join_tokens: The ids of the tokens with which a node can still join.
         secrets: The resources with a secret that has not been changed since, each as `KIND NAME`.
+        audit_key: The public key that signs the audit trail, if it has replaced another within the last week.
     """
 
     cluster_keys: bool = False
@@ -59,6 +60,7 @@ class ExposedKeys(Schema, frozen=True):
     unreachable: tuple[str, ...] = ()
     join_tokens: tuple[str, ...] = ()
     secrets: tuple[str, ...] = ()
+    audit_key: str = ""
 
 
 def membership_to_cover(txn: ReadTxn) -> Membership | None:

@@ -6,9 +6,11 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 def _server_parts() -> ServerParts:
     from consensus.model.members import MEMBERSHIP_KIND, Membership
     from consensus.state.read.internal_kinds import InternalKind
+    from node.cluster.former_members import HANDOVERS
     from node.features.operations.members import (
         api,
         contacts,
+        handover,
         hooks,
         members,
         moves,
@@ -35,9 +37,17 @@ def _server_parts() -> ServerParts:
             removal.cancel_removal,
             upgrade.get_cluster_version,
         ),
-        peer_calls=(moves.locate, upgrade.version, status.inspect, status.relay_inspection),
+        peer_calls=(
+            moves.locate,
+            upgrade.version,
+            status.inspect,
+            status.relay_inspection,
+            handover.list_files,
+            handover.read_part,
+            handover.write_part,
+        ),
         gateway_hooks=hooks.gateway_hooks,
-        internal_kinds=(InternalKind(MEMBERSHIP_KIND, Membership), removal_checks.VERIFICATIONS),
+        internal_kinds=(InternalKind(MEMBERSHIP_KIND, Membership), removal_checks.VERIFICATIONS, HANDOVERS),
     )
 
 

@@ -1,8 +1,9 @@
 """The removal of a member.
 
 A request only marks the member as leaving. The `copies` feature then copies the blobs that only this member has. The
-controller verifies the copies that remain and removes the member, so a removal does not depend on the client that
-started it. A forced removal copies and verifies nothing. Every removal is followed by new keys (`exposed_keys`).
+controller verifies the copies that remain, saves the member's records (`handover`) and removes the member, so a removal
+does not depend on the client that started it. A forced removal copies and verifies nothing.
+Every removal is followed by new keys (`exposed_keys`).
 """
 
 from __future__ import annotations
@@ -20,12 +21,15 @@ from consensus.state.read.cluster import get_membership
 from consensus.state.read.intents import intents_of
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
-from consensus.version import SAFE_DEFAULTS_VERSION
+from consensus.version import HANDOVER_VERSION, SAFE_DEFAULTS_VERSION
 from node.access import Action
 from node.auth import signing_keys
 from node.auth.join_tokens import reusable_tokens, short_id
+from node.cluster.former_members import HANDOVERS
 from node.errors import Conflict, InvalidRequest, MemberUnknown, SecretUnavailable
+from node.features.identity.audit.checkpoints import AUDIT_KEYS
 from node.features.operations.members.exposed_keys import replace_keys
+from node.features.operations.members.handover import hand_over
 from node.features.operations.members.members import (
     change_membership,
     current_membership,
@@ -133,13 +137,13 @@ async def get_removal(services: Services, request: MemberRequest) -> Removal:
         raise Conflict("this node is standalone, or has not joined its cluster yet")
 
     if is_this_member and alarm and alarm.kind == "removed":  # It has halted, so it serves no more reads.
-        warnings = voter_warnings(membership.without(name)) + await read(token_warnings)
+        warnings = voter_warnings(membership.without(name)) + await read(token_warnings) + await read(_key_warnings)
         return Removal(name, removed=True, warnings=tuple(warnings))
     if membership.get(name) is None and membership.last_removed(name):
         if is_this_member:
             return Removal(name, leaving=True)
         await services.proposer.propose(RemoveLeaseHolder(name))  # It gets no new lease.
-        warnings = voter_warnings(membership) + await read(token_warnings)
+        warnings = voter_warnings(membership) + await read(token_warnings) + await read(partial(_record_warnings, name))
         return Removal(name, removed=True, warnings=tuple(warnings))
 
     require_member(membership, name)
@@ -224,7 +228,7 @@ async def revoke_access(services: Services, name: str) -> list[str]:
     """End a lost member's read lease, and return warnings for the operator. The leader replaces the keys."""
     await services.proposer.propose(RemoveLeaseHolder(name))
 
-    warnings = await services.read(token_warnings)
+    warnings = await services.read(token_warnings) + await services.read(partial(_record_warnings, name))
     cluster_version, membership = await services.read(lambda txn: (txn.cluster_version, get_membership(txn)))
     if membership and cluster_version < SAFE_DEFAULTS_VERSION:  # The leader may run a release that replaces nothing.
         await replace_keys(services.read, services.proposer, services.keyring, membership)
@@ -239,6 +243,27 @@ def token_warnings(txn: ReadTxn) -> list[str]:
     if not ids:
         return []
     return [f"a node with one of these reusable tokens can still join: {ids}. See `meridian cluster token revoke`"]
+
+
+def _record_warnings(name: str, txn: ReadTxn) -> list[str]:
+    """Return the warnings about the audit trail after the removal of a member."""
+    membership = get_membership(txn)
+    removed = membership.last_removed(name) if membership else None
+    if removed is None or HANDOVERS.get(txn, removed.member.id):
+        return _key_warnings(txn)
+    gap = (
+        f"the audit records and consumers of {name} stay on its disk. Its recent pulls are unknown, so "
+        "keep_pulled_within counts every image as pulled now"
+    )
+    return [gap, *_key_warnings(txn)]
+
+
+def _key_warnings(txn: ReadTxn) -> list[str]:
+    if not AUDIT_KEYS.list(txn):
+        return []
+    return [
+        "the key that signs the audit trail is replaced within two minutes; `meridian doctor` then names the new one"
+    ]
 
 
 async def remove_leaving_members(context: ControllerContext) -> None:
@@ -299,6 +324,9 @@ async def finish_removal(context: ControllerContext, name: str, *, waits_for_int
         raise Conflict(removal.blocked)
     if removal.remaining_blobs or not await verify_remaining_copies(context, layout, name):
         return
+
+    if is_reachable and await context.read_local(lambda txn: txn.cluster_version >= HANDOVER_VERSION):
+        await hand_over(context, membership, member, {other.name for other in layout.members if other.reachable})
 
     def change(current: Membership) -> Membership:
         is_unchanged = current.members == membership.members  # Otherwise the scan is outdated.

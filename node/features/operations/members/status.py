@@ -21,6 +21,7 @@ from consensus.system.tasks import task_group
 from node.access import ALL_REPOSITORIES, Action
 from node.cluster import calls
 from node.cluster.client import REQUEST_TIMEOUT_SECONDS, UnreachableMember
+from node.cluster.outbound_pause import pausing_backup
 from node.features.operations.members import upgrade
 from node.features.operations.members.links import (
     MAX_PROBE_SECONDS,
@@ -157,6 +158,7 @@ class ClusterStatus(Schema, frozen=True):
         engine: What orders the log. With etcd, the two fields on failures do not cover the members of etcd.
         engine_problem: The reason why `reported_by` cannot use etcd or the leader.
         time_ms: The Unix time of this status. It is the majority's time if the clock of `reported_by` is wrong.
+        paused_by_backup: The backup whose restore keeps the cluster from writing to other systems, or "".
     """
 
     cluster_id: str
@@ -174,6 +176,7 @@ class ClusterStatus(Schema, frozen=True):
     engine: EngineName = "raft"
     engine_problem: str = ""
     time_ms: int = 0
+    paused_by_backup: str = ""
 
     @property
     def joining_reason(self) -> str:
@@ -332,6 +335,7 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
         links=_expected_links(links, rows),
         removed=alarm is not None and alarm.kind == "removed",
         needs_administrator=can_check_accounts and not await _has_administrator(services),
+        paused_by_backup=services.state.read_blocking(pausing_backup),
         drained_regions=tuple(sorted(services.state.read_blocking(active_drains))),
         engine=membership.engine if membership else "raft",
         engine_problem=quorum.problem,

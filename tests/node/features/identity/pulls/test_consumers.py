@@ -158,3 +158,17 @@ async def test_an_incomplete_list_says_why(terminal: Terminal, monkeypatch: pyte
     result = await node.admin.get("/consumers", digest=digest)
     assert {consumer["principal"] for consumer in result["consumers"]} == {"user:alice", "anonymous"}
     assert (result["is_truncated"], result["missing_members"]) == (True, ["us-1"])
+
+
+async def test_the_consumers_of_another_index_with_the_same_platform_are_marked(terminal: Terminal) -> None:
+    repo = Repo(terminal.node.admin)
+    shared = await repo.image()
+    pulled, other = await repo.index("v1", shared), await repo.index("v2", shared, await repo.image(seed="other"))
+    reader = headers_of(await terminal.node.robot("nodes", "reader", "team/**"))
+    async with terminal.node.real_server() as server:
+        for reference in ("v1", shared):
+            await server.send(f"/v2/team/app/manifests/{reference}", reader | {"user-agent": "node"}, "GET")
+
+    for digest, is_shared in ((pulled, False), (other, True)):
+        (consumer,) = (await listed(terminal, digest, {"node": 1}))["consumers"]
+        assert consumer["is_shared"] == is_shared

@@ -49,7 +49,7 @@ def write(file: sqlite.Connection, *pulls: Pull) -> int:
 
 
 def consumers(file: sqlite.Connection, repository: str = "team/app", limit: int = 100) -> list[queries.ConsumerRow]:
-    return queries.read_consumers(file, NameTimes(repository, 0, MAX_TIME_MS), [INDEX, PLATFORM], limit)
+    return queries.read_consumers(file, NameTimes(repository, 0, MAX_TIME_MS), [INDEX], [PLATFORM], limit)
 
 
 def is_cut(file: sqlite.Connection, repository: str) -> bool:

@@ -40,6 +40,7 @@ from consensus.system.tasks import task_group
 from node.cluster.copy_records import CopyRecorder, record_copies
 from node.errors import (
     ImageRefused,
+    IntentHolderUnreachable,
     ManifestDigestMismatch,
     ManifestIncomplete,
     NodeBusy,
@@ -59,6 +60,7 @@ from node.registry.intents.lookup import AskedMember, IntentLookup, holders_of
 from node.registry.overwrites import changes_media_type, drops_signatures, is_signature_tag
 from node.registry.policy import PushWait, push_wait
 from node.registry.purposes import CONTINUATION, Exemption
+from node.registry.reachable import ReachableBlobs, required_blobs
 from node.registry.rules import Addition
 
 _INLINE_BYTES = 64 * 1024  # Up to this size, parsing on the event loop is faster than handing off to a thread.
@@ -172,6 +174,7 @@ class ManifestPusher:
         intents: IntentLookup,
         sparse: bool,
         durability: CopyWaiter | None,
+        reachable: ReachableBlobs,
         writes: Backlog,
         recorder: CopyRecorder,
     ) -> None:
@@ -182,6 +185,7 @@ class ManifestPusher:
         self._intents = intents
         self._sparse = sparse
         self._durability = durability
+        self._reachable = reachable
         self._writes = writes
         self._recorder = recorder
         self._staging = FairQueue(_MAX_CONCURRENT_STAGING)
@@ -200,11 +204,11 @@ class ManifestPusher:
             raise RuleViolated(error.violation, self._views.read_blocking(ReadTxn.rules)) from None
 
     async def ensure_copies(self, repository: RepositoryName, blobs: tuple[Digest, ...], client: str) -> PushCopies:
-        """Wait for the copies that a rule requires of these blobs, as `CopyWaiter.ensure_copies` does."""
+        """Wait for the copies that a push of these blobs would wait for, as `CopyWaiter.ensure_copies` does."""
         facts = ManifestFacts(
             media_type="", artifact_type=None, subject=None, blobs=blobs, manifests=(), annotations=()
         )
-        push = ManifestPush(b"", "", None, (), client=client, waits_by_default=False)
+        push = ManifestPush(b"", "", None, (), client=client)
         return await self._ensure_copies(repository, push, facts, await self._current_wait(repository), ())
 
     async def close(self) -> None:
@@ -227,6 +231,7 @@ class ManifestPusher:
         records = await self._intents.records_for_manifest(repository, blobs, len(push.content))
         pending = tuple(record.pending for record in records)
         lookup = await self._look_up_all(repository, push, parsed, pending)
+        await self._require_reachable(repository, lookup.facts)
         with suppress(ManifestIncomplete):
             result = await self._commit(repository, push, digest, parsed, lookup, pending=pending)
             await self._intents.forget(records)
@@ -234,6 +239,14 @@ class ManifestPusher:
 
         lookup = await self._look_up_all(repository, push, parsed, ())  # The log lacked a blob.
         return await self._commit(repository, push, digest, parsed, lookup)
+
+    async def _require_reachable(self, repository: RepositoryName, facts: ManifestFacts) -> None:
+        """Raise ManifestIncomplete, so that the client uploads again what went to a region that has failed since."""
+        blobs = facts.blobs
+        if facts.manifests:
+            blobs += tuple(self._views.read_blocking(lambda txn: required_blobs(txn, repository, facts.manifests)))
+        if unreachable := await self._reachable.find_unreachable(blobs):
+            raise ManifestIncomplete(unreachable)
 
     def _require_not_blocked(
         self, repository: RepositoryName, tags: Sequence[Tag], digest: Digest, facts: ManifestFacts, txn: ReadTxn
@@ -362,7 +375,11 @@ class ManifestPusher:
         refusal = None
         while not searched.issuperset(lookup.absent):
             searched.update(lookup.absent)
-            refusal = await self._intents.commit(lookup.holders, lookup.absent, read_again)
+            try:
+                refusal = await self._intents.commit(lookup.holders, lookup.absent, read_again)
+            except IntentHolderUnreachable:
+                if lookup.missing:  # Otherwise only foreign layers are absent, which clients download elsewhere.
+                    raise
 
         if lookup.missing:
             raise RuleViolated(refusal) if refusal else ManifestIncomplete(lookup.missing)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+import msgpack
+
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.read.queries import OWN_BLOBS
 from consensus.state.read.view import ReadTxn
@@ -54,3 +56,24 @@ def untagged_chart_push_ms(txn: ReadTxn, repository: RepositoryName, manifest: D
     )
     rows = txn.query(query, txn.repository_id(repository), manifest.packed, pusher)
     return rows[0][0] if rows else None
+
+
+def entries_of_deleted(txn: ReadTxn, repository: RepositoryName, index: Digest) -> list[Digest]:
+    """Return the manifests that a deleted index lists."""
+    query = (
+        "SELECT d.children FROM contents c CROSS JOIN deleted_manifests d ON d.content = c.id AND d.repository = ?"
+        " WHERE c.digest = ?"
+    )
+    rows = txn.query(query, txn.repository_id(repository), index.packed)
+    return [Digest.from_bytes(packed) for (children,) in rows for packed in msgpack.unpackb(children)]
+
+
+def blobs_of_deleted(txn: ReadTxn, repository: RepositoryName, manifest: Digest, limit: int) -> list[Digest]:
+    """Return up to `limit` blobs of a deleted manifest. Use it only in a local read."""
+    query = (
+        "SELECT b.digest FROM deleted_manifest_blobs d INDEXED BY deleted_manifest_blobs_by_content"
+        " CROSS JOIN blobs b ON b.id = d.blob WHERE d.content = (SELECT id FROM contents WHERE digest = ?)"
+        " AND d.repository = ? LIMIT ?"
+    )
+    rows = txn.query(query, manifest.packed, txn.repository_id(repository), limit)
+    return [Digest.from_bytes(packed) for (packed,) in rows]

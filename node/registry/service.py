@@ -64,6 +64,7 @@ from node.registry.manifest_cache import ManifestCache
 from node.registry.manifest_push import CopyWaiter, ManifestPush, ManifestPusher, ManifestPushResult
 from node.registry.mounts import BlobMounts
 from node.registry.policy import PushWait, push_wait
+from node.registry.reachable import ReachableBlobs
 from node.registry.rules import check_tags_deletable
 from node.registry.unrestricted import UnrestrictedRepositories
 from node.registry.upload_ids import UploadIds
@@ -156,6 +157,7 @@ class Registry:
         self._remote = remote
         self._access = BlobAccess(views, blobs, self._remote_blobs, health, config.node, verifier=verifier)
         self.redirect_url = self._access.redirect_url
+        self.note_download = self._access.note_download
         self.require_fetchable = self._access.require_fetchable
         self._config = config.registry
         self._name = config.node.name
@@ -168,6 +170,7 @@ class Registry:
         self.intents = create_intents(config, blobs, proposer, cluster, self.checks, is_busy=self.upload_queue.is_busy)
         mounts = BlobMounts(views, self.intents, self.checks, self._access.is_available)
         self.mount_blob = mounts.mount
+        reachable = ReachableBlobs(views, blobs, self._access.is_available, is_on_disk=config.bucket is None)
         self._pushes = ManifestPusher(
             views,
             self._consistency,
@@ -176,10 +179,12 @@ class Registry:
             intents=self.intents.lookup,
             sparse=config.registry.sparse_indexes,
             durability=remote.durability if remote else None,
+            reachable=reachable,
             writes=self.backlogs.writes,
             recorder=CopyRecorder(proposer, self.upload_queue.is_busy),
         )
         self.ensure_copies = self._pushes.ensure_copies
+        self.find_unreachable = reachable.find_unreachable
         self.close = self._pushes.close
         self.admission = admission
         self.upstreams = upstreams

@@ -159,7 +159,8 @@ def test_acknowledged_blob_survives_a_crash_before_its_record(tmp_path: Path, lo
             assert f"member {HOLDER}" in response.text
         assert send(cluster.other, oci.get_blob("team/other", digest_of(layer))).status_code == 404
 
-        assert send(cluster.other, oci.post_blob(APP, repeated)).status_code == 201
+        for blob in (repeated, CONFIG):  # Only the holder had them.
+            assert send(cluster.other, oci.post_blob(APP, blob)).status_code == 201
         assert send(cluster.other, put_image(repeated)).status_code == 201
         assert not is_linked(cluster.other, layer)
 

@@ -15,6 +15,7 @@ from tests.support.gateway.replication import (
     EMPTY,
     blob_locations,
     copy_requests,
+    management_client,
     peer_routes,
     put_manifest,
     set_policy,
@@ -115,6 +116,29 @@ async def test_pending_layer_reaches_a_region_that_is_denied_only_to_other_repos
     async with default_cluster(cluster, residency=(denial,)) as (eu, us, ap):
         assert await push(eu, b"is not recorded yet") == ""
         assert await names_with(b"is not recorded yet", us, ap) == ["us"]
+
+
+@on_uvloop
+async def test_promotion_waits_for_the_second_copy_and_warns_without_one(cluster):
+    one_copy = DurabilityRule(repositories=(str(REPOSITORY),), copies=1)
+    async with default_cluster(cluster, durability=(one_copy,)) as (eu, us, ap), management_client(eu) as api:
+
+        async def promote(layer):
+            await push(eu, layer)
+            for content in (EMPTY, layer):
+                await us.record_blob(content, eu.store_id)
+            assert await names_with(layer, us, ap) == []
+            request = {"images": [{"source": f"{REPOSITORY}:v1", "target": "prod/app"}]}
+            (promoted,) = (await api.post("/api/v1/promotions", json=request)).raise_for_status().json()["images"]
+            return promoted["warnings"]
+
+        assert await promote(LAYER) == []
+        assert await names_with(LAYER, us, ap) == ["us"]
+
+        await us.stop_peer_api()
+        await ap.stop_peer_api()
+        (warning,) = await promote(b"while both are down")
+        assert "in only one store" in warning
 
 
 @on_uvloop

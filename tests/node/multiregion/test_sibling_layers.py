@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import httpx
 import pytest
@@ -12,6 +13,7 @@ from consensus.model.names import Digest
 from node.access import UNRESTRICTED, NoAuthentication
 from node.api.oci.app import create_app
 from node.api.oci.context import AccessControl
+from node.registry.reachable import ReachableBlobs
 from tests.support.content import noise, typed_digest
 from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster, two_regions
 from tests.support.gateway.fake_peer import RangeRequest, fake_peer
@@ -47,6 +49,8 @@ async def test_pulling_one_layer_prefetches_its_siblings(cluster: InProcessClust
     async with two_regions(cluster) as (eu, us):
         us.blobs.path(typed_digest(b"{}")).unlink(missing_ok=True)  # Other tests leave it in the shared store.
         config, *layers = await push_image(eu, us, *contents)
+        await until(lambda: peer_routes(eu).count("peer_blob") == 7)  # The push has had each blob confirmed.
+        eu.peer_recorder.finished.clear()
         await us.client.head(blob_url(layers[0]))
         await asyncio.sleep(0.2)
         await until(lambda: "peer_blob" in peer_routes(eu))
@@ -63,7 +67,8 @@ async def test_pulling_one_layer_prefetches_its_siblings(cluster: InProcessClust
 
 @on_uvloop
 @pytest.mark.usefixtures("no_hedging")
-async def test_pull_joins_prefetch_in_progress(cluster: InProcessCluster) -> None:
+async def test_pull_joins_prefetch_in_progress(cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ReachableBlobs, "find_unreachable", AsyncMock(return_value=[]))  # The fake peer has no HEAD.
     first, second = noise(1000, "first"), noise(1_500_000, "second")
 
     async def pause_midway(request: RangeRequest) -> None:

@@ -7,11 +7,11 @@ effect completely or not at all. If it needs many deleted manifests, they are re
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
 from functools import partial
-from itertools import takewhile
+from itertools import chain, takewhile
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -38,6 +38,7 @@ from node.management.reads import read_in_background
 from node.management.services import Services
 from node.registry.checks import ROLLBACK_ACTIONS, require_access
 from node.registry.purposes import Purpose
+from node.registry.reachable import required_blobs
 from node.registry.rules import Addition
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
@@ -127,11 +128,12 @@ class WantedMoves(NamedTuple):
 
 
 class _Plan(NamedTuple):
-    """The moves for the command, and their descriptions in the same order."""
+    """The moves for the command, and in the same order their descriptions and the blobs that their targets need."""
 
     moves: tuple[TagMove, ...]
     changes: tuple[TagRollback, ...]
     skipped: tuple[SkippedTag, ...]
+    blobs: list[list[Digest]]
 
 
 @operation("POST", "/rollbacks", Action.MANAGE, NotFound, Conflict, Gone, delegated=Action.DELETE)
@@ -149,7 +151,9 @@ async def move_tags_back(
 ) -> RollbackResult:
     """Check some moves and make them atomically. The caller must have checked the access to their repositories."""
     requester = services.requester(Purpose.ROLLBACK)
-    moves, changes, skipped = await read_in_background(services, partial(_plan, find_moves, services))
+    moves, changes, skipped, blobs = await read_in_background(services, partial(_plan, find_moves, services))
+    unreachable = set(await services.registry.find_unreachable(set(chain.from_iterable(blobs))))
+    changes = tuple(map(partial(_check_reachable, unreachable), changes, blobs, strict=True))
     checksum = hashlib.sha256(msgspec.json.encode(changes)).hexdigest()
     if plan and plan != checksum:
         raise Conflict(_CHANGED)
@@ -192,6 +196,28 @@ async def move_tags_back(
     return response
 
 
+async def find_lost_blob(services: Services, repository: RepositoryName, images: Collection[Digest]) -> Digest | None:
+    """Return a blob that keeps a tag from returning to one of some images, because no reachable store has it."""
+    blobs = await read_in_background(services, lambda txn: required_blobs(txn, repository, images))
+    return next(iter(await services.registry.find_unreachable(blobs)), None)
+
+
+async def require_restorable(services: Services, repository: RepositoryName, images: Collection[Digest]) -> None:
+    """Raise Conflict if the tags of some images must not be restored now."""
+    if lost := await find_lost_blob(services, repository, images):
+        raise Conflict(
+            f"cannot restore the tags of {repository}, because no reachable store has the blob {lost}. Retry when its "
+            "region is back, or restore the other tags with `meridian tag restore`"
+        )
+
+
+def _check_reachable(unreachable: set[Digest], change: TagRollback, blobs: list[Digest]) -> TagRollback:
+    lost = next((blob for blob in blobs if blob in unreachable), None)
+    if change.problem or lost is None:
+        return change
+    return msgspec.structs.replace(change, problem=f"no reachable store has its blob {lost}")
+
+
 def _find_moves(request: RollbackRequest, txn: ReadTxn) -> WantedMoves:
     if request.at and request.to:
         raise InvalidRequest(Problem("give either a digest or a time, not both", "to"))
@@ -215,6 +241,7 @@ def _plan(find_moves: Callable[[ReadTxn], WantedMoves], services: Services, txn:
 
     moves = []
     changes = []
+    blobs = []
     visited: set[tuple[int, Digest]] = set()
     references = 0
     for move in wanted:
@@ -228,7 +255,9 @@ def _plan(find_moves: Callable[[ReadTxn], WantedMoves], services: Services, txn:
         if move.current != move.target or change.restored_manifests:
             moves.append(move)
             changes.append(change)
-    return _Plan(tuple(moves), tuple(changes), skipped)
+            targets = [move.target] if move.target else []
+            blobs.append(required_blobs(txn, move.repository, targets))
+    return _Plan(tuple(moves), tuple(changes), skipped, blobs)
 
 
 def _single_move(txn: ReadTxn, request: RollbackRequest) -> TagMove:

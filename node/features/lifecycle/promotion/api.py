@@ -34,11 +34,11 @@ from node.management.services import Services
 from node.registry.checks import ContentDestination, record_read, require_access
 from node.registry.manifest_push import PushCopies
 from node.registry.overwrites import is_signature_tag
+from node.registry.policy import push_wait
 from node.registry.purposes import Purpose
 from node.registry.rules import Addition
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
-from replication.placement.rules import durability_of
 
 MAX_IMAGES = 100
 CONCURRENT_VERDICTS = 32
@@ -110,15 +110,16 @@ async def promote_images(services: Services, request: PromotionRequest) -> Promo
             if await _blocked_attachments(services, preview):  # One was attached after the first preview.
                 continue
         promoted = await _authorize(services, preview)
+        await _require_reachable(services, preview)
         if request.dry_run:
             return PromotionResult(dry_run=True, images=promoted)
 
         locations = []
-        if any(durability_of(preview.policy, pair.target.value) for pair in pairs):
+        if await services.read(partial(_must_wait, preview)):
             locations = await _wait_for_copies(services, preview)
             if await _blocked_attachments(services, preview):  # A verdict may have changed during the wait.
                 continue
-            promoted = await _authorize(services, preview)
+            promoted = _with_warnings(await _authorize(services, preview), preview, locations)
         if await _commit(services, preview, locations):
             return PromotionResult(dry_run=False, images=promoted)
     raise Conflict("an image, its scan or a policy keeps changing, so nothing was promoted. Retry later.")
@@ -238,8 +239,35 @@ def _resolve(pairs: list[_Pair], txn: ReadTxn) -> tuple[Promotion, ...]:
     )
 
 
+async def _require_reachable(services: Services, preview: PromotionPreview) -> None:
+    blobs = {blob for addition in preview.additions for blob in addition.blobs}
+    if unreachable := await services.registry.find_unreachable(blobs):
+        raise Conflict(
+            f"nothing was promoted, because no reachable store has the blob {min(map(str, unreachable))}. Retry when "
+            "the member that stores it is back, or push the image again."
+        )
+
+
+def _must_wait(preview: PromotionPreview, txn: ReadTxn) -> bool:
+    return any(push_wait(txn, addition.repository) for addition in preview.additions)
+
+
+def _with_warnings(
+    promoted: tuple[PromotedImage, ...], preview: PromotionPreview, locations: list[PushCopies]
+) -> tuple[PromotedImage, ...]:
+    """Add the reason why blobs of a target have only one copy to the images of that target."""
+    targets = (addition.repository for addition in preview.additions)
+    warnings = {target: copies.warning for target, copies in zip(targets, locations, strict=True) if copies.warning}
+    return tuple(
+        replace(described, warnings=(*described.warnings, warnings[image.target]))
+        if image.target in warnings
+        else described
+        for image, described in zip(preview.command.images, promoted, strict=True)
+    )
+
+
 async def _wait_for_copies(services: Services, preview: PromotionPreview) -> list[PushCopies]:
-    """Wait for the copies that durability rules require, and return the new ones."""
+    """Wait for the copies of each target as a push does, and return the new ones."""
     ensure_copies = services.registry.ensure_copies
     share = current_actor.get().share
     locations = list[PushCopies]()
@@ -248,7 +276,12 @@ async def _wait_for_copies(services: Services, preview: PromotionPreview) -> lis
             for addition in preview.additions:
                 blobs = tuple(addition.blobs)
                 locations.append(await ensure_copies(addition.repository, blobs, share))
-    except (TimeoutError, errors.WriteQuorumNotMet) as error:
+    except TimeoutError as error:
+        raise NotDurable(
+            f"nothing was promoted: the blobs for {addition.repository} are still being copied to another region. "
+            "Retry; copied data is kept."
+        ) from error
+    except errors.WriteQuorumNotMet as error:
         raise NotDurable(
             f"nothing was promoted: the blobs are not yet in as many regions as the durability rule of "
             f"{addition.repository} requires. Check that enough regions are up, and retry; copied data is kept."

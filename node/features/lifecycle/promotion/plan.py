@@ -10,7 +10,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.model.policy import POLICY_KINDS, ReplicationPolicy
+from consensus.model.policy import POLICY_KINDS
 from consensus.model.projects import NO_PROJECT, project_of
 from consensus.state.apply.promotion import (
     MAX_PROMOTED_ROWS,
@@ -64,7 +64,7 @@ class PromotedImage(Schema, frozen=True):
 
 
 class PromotionPreview(NamedTuple):
-    """The command of a promotion, its effects by image and by target, and the policy that it was checked against.
+    """The command of a promotion, and its effects by image and by target.
 
     `attachments` has those that need a verdict of their own, each after the position of its image in the command.
     """
@@ -72,7 +72,6 @@ class PromotionPreview(NamedTuple):
     command: PromoteImages
     images: list[PromotedImage]
     additions: list[Addition]
-    policy: ReplicationPolicy
     attachments: list[tuple[int, Digest]]
 
 
@@ -89,7 +88,6 @@ def preview_promotion(
     if len(withheld) > MAX_WITHHELD:
         raise TooLarge(f"cannot promote images with more than {MAX_WITHHELD} blocked attachments. Delete them first.")
 
-    current = txn.policy()
     command = PromoteImages(images, txn.kind_mod_index(*POLICY_KINDS), sparse, tuple(withheld))
     try:
         plans = txn.inspect(partial(plan_promotions, command=command))
@@ -120,7 +118,7 @@ def preview_promotion(
     if any(policy.mode == "enforce" and needs_scan(policy) for policy in policies):
         scans_digest = txn.inspect(partial(digest_of_scans, plans=plans))
         command = replace(command, scans_digest=scans_digest)
-    return PromotionPreview(command, described, additions, current.policy, attachments)
+    return PromotionPreview(command, described, additions, attachments)
 
 
 def refused_attachments(

@@ -24,7 +24,7 @@ from node.metadata.background_reads import LocalReader
 from node.registry.intents.lookup import IntentLookup
 from node.runtime import threads
 from node.schemas.base import Schema
-from node.schemas.replication import DigestsRequest
+from node.schemas.replication import MAX_DIGESTS, DigestsRequest
 from node.storage.base import NodeStore
 from node.storage.downloads import discard_partial_copies
 from node.storage.purge_markers import mark_purged
@@ -126,6 +126,21 @@ async def purge_blobs(services: Services, request: DigestsRequest) -> MemberPurg
         )
     except (LogError, StoreError) as error:
         return MemberPurge(this_member.member, this_member.region, problem=str(error))
+
+
+async def erase_everywhere(services: Services, blobs: list[str]) -> list[MemberPurge]:
+    """Have all members delete those of the blobs that belong to no repository. A member replies once per batch."""
+    members = [services.this_member.member, *services.cluster.others]
+    results = []
+    for start in range(0, len(blobs), MAX_DIGESTS):
+        request = DigestsRequest(digests=tuple(blobs[start : start + MAX_DIGESTS]))
+        calls = [call_member(services, member, purge_blobs, request) for member in members]
+        for reply in await asyncio.gather(*calls):
+            if isinstance(reply, UnreachableMember):
+                results.append(MemberPurge(reply.member, reply.region, problem=reply.reason))
+            else:
+                results.append(reply)
+    return results
 
 
 async def call_member[Q: Schema, R: MemberReply](

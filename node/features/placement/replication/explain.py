@@ -88,6 +88,8 @@ def member_image_status(
     """
     presence = reply.presence
     present = set(presence.present) if presence else set()
+    if is_denied:  # A blob that the region has for another repository, such as the empty config, is no leftover.
+        present &= {blob.digest for blob in blobs if reply.region in blob.denied_regions}
     absent = [blob for blob in blobs if blob.digest not in present]
     needed = set(map(str, part.blobs)) if part and part.pulled else {blob.digest for blob in blobs}
     missing_blobs = [blob for blob in absent if blob.digest in needed]

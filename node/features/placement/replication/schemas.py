@@ -74,7 +74,8 @@ class MemberImageStatus(Schema, frozen=True):
     Attributes:
         missing: Up to 20 of the missing blobs.
         denied: Whether a residency rule denies the repository in the member's region, which then does not serve it.
-            The `state` is then "denied", whichever blobs the member still has.
+            The `state` is then "denied", whichever blobs the member still has. Those that it has for other
+            repositories do not count as present.
         skipped_blobs: The absent blobs that the region does not need, because its replication rules select only
             `platforms`. They do not count as missing. The member has the whole image if the `state` is "complete" and
             this is 0.

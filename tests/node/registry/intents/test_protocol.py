@@ -201,6 +201,19 @@ async def test_manifest_references_a_pending_blob_that_is_optional(
     assert (await member.send(oci.delete_blob(APP, layer))).status_code == 405
 
 
+@pytest.mark.usefixtures("layer")
+async def test_unreachable_holder_does_not_matter_for_foreign_layers(
+    cluster: SharedLogCluster, ap: SharedLogMember
+) -> None:
+    ap.reachable = False
+    eu = cluster.members["eu"]
+    cluster.log.overtakes = lambda _: True
+    await eu.upload(APP, b"{}")
+    foreign = {**descriptor_for_digest(UNKNOWN), "urls": ["https://example.com/layer"]}
+    content = image().replace(b"[]", httpx.Request("PUT", "/", json=[foreign]).content)
+    assert (await eu.send(oci.put_manifest(APP, "v1", content))).status_code == 201
+
+
 async def test_unreachable_holder_makes_the_client_push_again(
     cluster: SharedLogCluster, ap: SharedLogMember, layer: str
 ) -> None:

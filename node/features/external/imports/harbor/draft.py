@@ -19,8 +19,8 @@ from node.auth.kinds import PROJECT, ROBOT, ROLE_BINDING, USER
 from node.client.output import printable
 from node.config.unit_fields import format_spec
 from node.errors import InvalidRequest
-from node.resources.kinds import ORIGIN_FIELD, KindCatalog
-from node.resources.validation import MAX_SPEC_BYTES, validate
+from node.resources.kinds import MAX_SPEC_BYTES, ORIGIN_FIELD, KindCatalog
+from node.resources.validation import validate
 from node.schemas.resources import ResourceDocument
 
 MAX_OWNER_LENGTH = 63

@@ -127,3 +127,11 @@ def test_image_status_counts_blobs_and_limits_missing_list() -> None:
     unreachable = member_image_status(unreachable_reply("ap"), blobs, (us, eu))
     assert (unreachable.state, unreachable.present_blobs, unreachable.missing) == ("unreachable", 0, ())
     assert unreachable.reason == "no response within 5 s"
+
+
+def test_a_blob_that_a_denied_region_has_for_another_repository_is_no_leftover() -> None:
+    shared = BlobDetails("sha256:2", 2, ("store-us",))
+    blobs = [BLOB._replace(denied_regions=frozenset({"us"})), shared]
+    for present, expected in (([shared.digest], 0), ([BLOB.digest, shared.digest], 1)):
+        reply = presence_reply("us", *present)
+        assert member_image_status(reply, blobs, [reply], is_denied=True).present_blobs == expected

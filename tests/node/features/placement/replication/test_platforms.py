@@ -58,6 +58,13 @@ async def api(data_dir: Path) -> AsyncIterator[ManagedNode]:
         yield node
 
 
+async def put_index(api: ManagedNode, index: bytes, tag: str) -> None:
+    """Push an index, and lose the blob of arm64 again."""
+    await put_blob(api, b"arm64")
+    await put_manifest(api, index, tag, IMAGE_INDEX)
+    await api.node.blobs.delete(typed_digest(b"arm64"))
+
+
 async def status(api: ManagedNode, image: str = IMAGE, **parameters: Any) -> tuple[str, list[str], int, int]:
     (member,) = (await api.get(f"/replication/{image}", **parameters))["members"]
     return member["state"], member["platforms"], member["skipped_blobs"], len(member["missing"])
@@ -91,20 +98,20 @@ async def test_index_without_the_platform_is_neither_required_nor_complete(api: 
 
 @pytest.mark.parametrize("platform", ["unknown/unknown", "linux/"])
 async def test_entry_that_no_client_pulls_does_not_make_an_index_complete(api: ManagedNode, platform: str) -> None:
-    await put_manifest(api, build_index([entry(ARM, "linux/arm64"), entry(AMD, platform)]), "v1", IMAGE_INDEX)
+    await put_index(api, build_index([entry(ARM, "linux/arm64"), entry(AMD, platform)]), "v1")
     await api.apply(rule("linux/amd64"))
     assert await status(api) == ("incomplete", [], 0, 1)
     assert await placement(api) == ("allowed", "incomplete", [], len(b"arm64"))
 
 
 async def test_entry_without_a_platform_serves_every_platform(api: ManagedNode) -> None:
-    await put_manifest(api, build_index([entry(ARM, "linux/arm64"), entry(AMD)]), "v1", IMAGE_INDEX)
+    await put_index(api, build_index([entry(ARM, "linux/arm64"), entry(AMD)]), "v1")
     await api.apply(rule("linux/amd64"))
     assert await status(api) == ("complete", ["linux/amd64"], 1, 0)
 
 
 async def test_index_of_only_attestations_needs_all_of_its_blobs(api: ManagedNode) -> None:
-    await put_manifest(api, build_index([entry(ARM, "unknown/unknown")]), "v1", IMAGE_INDEX)
+    await put_index(api, build_index([entry(ARM, "unknown/unknown")]), "v1")
     await api.apply(rule("linux/amd64"))
     assert await status(api) == ("incomplete", [], 0, 1)
 
@@ -114,7 +121,7 @@ async def locate_copies_of_index(api: ManagedNode, count: int) -> list[str]:
     entries = [entry(AMD, "linux/amd64"), entry(ARM, "linux/arm64")]
     indexes = [build_index(entries, annotations={"copy": str(number)}) for number in range(count)]
     for index in indexes:
-        await put_manifest(api, index, "", IMAGE_INDEX)
+        await put_index(api, index, "")
     page = await api.get("/repositories/team/app/locations", digests=",".join(map(digest_of, indexes)))
     return [image["members"][0]["state"] for image in page["items"]]
 
@@ -210,7 +217,7 @@ async def test_image_with_more_manifests_than_the_limit_is_never_complete(
     index = INDEX
     for _ in range(3):  # The manifests that have blobs come last.
         index = build_index([entry(index) | {"mediaType": IMAGE_INDEX}])
-        await put_manifest(api, index, "v1", IMAGE_INDEX)
+        await put_index(api, index, "v1")
 
     assert (await api.get("/repositories/team/app/locations", digests=digest_of(index)))["items"] == []
     for method in (ReplicationStatus.image, ReplicationStatus.explain):
@@ -230,8 +237,7 @@ async def test_wait_counts_only_the_blobs_of_the_selected_platforms(api: Managed
     await put_blob(api, b"arm only")
     arm = image_of(b"arm64", b"arm only")
     await put_manifest(api, arm, "", IMAGE_MANIFEST)
-    await put_manifest(api, build_index([entry(AMD, "linux/amd64"), entry(arm, "linux/arm64")]), "v1", IMAGE_INDEX)
-    await api.node.blobs.delete(typed_digest(b"arm64"))
+    await put_index(api, build_index([entry(AMD, "linux/amd64"), entry(arm, "linux/arm64")]), "v1")
     await api.apply(rule("linux/amd64"))
 
     image = await ReplicationStatus(api.services).image(RepositoryName("team/app"), Tag("v1"))

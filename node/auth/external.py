@@ -30,6 +30,7 @@ from consensus.system import clock
 from node.access import InvalidCredentials, RateLimited
 from node.auth.credentials import Credential, Spec, credentials_of, new_id, update_resource, with_credentials
 from node.auth.principal import Login
+from node.auth.providers.groups import has_required_group, required_groups
 from node.auth.providers.identity import AccountRefused, ExternalIdentity, RefreshTokenUnknown
 from node.auth.providers.kinds import (
     KEY_FIELDS,
@@ -356,7 +357,7 @@ def _issuer(provider: StoredResource) -> str:
 
 def _check_new_user(provider: StoredResource, identity: ExternalIdentity) -> None:
     """Raise AccountRefused unless a user of the provider may get an account."""
-    if identity.is_public_account and not _required_groups(provider):
+    if identity.is_public_account and not required_groups(provider):
         raise AccountRefused(
             f"anyone can get an account at the identity provider, so {provider.kind} {provider.name} admits no new "
             "users until an administrator puts your Workspace domain into its required_groups"
@@ -364,18 +365,9 @@ def _check_new_user(provider: StoredResource, identity: ExternalIdentity) -> Non
     _check_groups(provider, {"groups": identity.groups, "has_unknown_groups": identity.has_unknown_groups})
 
 
-def _required_groups(provider: StoredResource) -> list[str]:
-    return list(msgspec.json.decode(provider.spec).get("required_groups", ()))
-
-
 def _check_groups(provider: StoredResource, record: Spec) -> None:
-    """Raise AccountRefused if a user's record has none of the groups that the provider requires."""
-    required = _required_groups(provider)
-    groups = record["groups"]
-    if provider.kind == LDAP_PROVIDER.name:
-        required = [group.casefold() for group in required]
-        groups = [group.casefold() for group in groups]
-    if required and set(required).isdisjoint(groups):
+    """Raise AccountRefused unless `has_required_group` holds."""
+    if not has_required_group(provider, record):
         reason = f"the account is in none of the required_groups of {provider.kind} {provider.name}"
         if record.get("has_unknown_groups"):
             reason += ". The provider may have left groups out, because they are too many or a scope was not granted."

@@ -13,7 +13,6 @@ from functools import cached_property
 from typing import NamedTuple
 
 import msgspec
-from cachetools import FIFOCache
 
 from consensus.model import globs
 from consensus.model.projects import NO_PROJECT, can_match_project, repositories_of, split_name
@@ -296,6 +295,13 @@ class Policy:
         return actions & ANONYMOUS_ACTIONS if subject == ANONYMOUS else actions
 
 
+def _remember[K](decisions: dict[K, bool], key: K, decision: bool) -> None:
+    """Cache a decision. The event loop and the thread of slow queries share the dict, so each step must be atomic."""
+    if len(decisions) >= MAX_CACHED_DECISIONS:
+        decisions.clear()
+    decisions[key] = decision
+
+
 class Permissions:
     """The rules of one principal. `public` has those of anonymous clients, and is None if these are theirs."""
 
@@ -306,14 +312,15 @@ class Permissions:
         self._subjects = subjects
         self._possible_subjects = subjects.union(possible_groups) if possible_groups else subjects
         self._public = public
-        self._cache = FIFOCache[tuple[Action, str], bool](MAX_CACHED_DECISIONS)
-        self._writer_in = FIFOCache[str, bool](MAX_CACHED_DECISIONS)
+        self._cache: dict[tuple[Action, str], bool] = {}
+        self._writer_in: dict[str, bool] = {}
 
     def allows(self, action: Action, target: str) -> bool:
         """Return the result of `decide`, from a cache if possible."""
         allowed = self._cache.get((action, target))
         if allowed is None:
-            allowed = self._cache[action, target] = self.decide(action, target).allowed
+            allowed = self.decide(action, target).allowed
+            _remember(self._cache, (action, target), allowed)
         return allowed
 
     def allows_some(self, action: Action) -> bool:
@@ -334,7 +341,8 @@ class Permissions:
         """Return whether a rule of this principal names the project without a wildcard, and allows changes in it."""
         is_writer = self._writer_in.get(project)
         if is_writer is None:
-            is_writer = self._writer_in[project] = self._policy.names_as_writer(self._subjects, project)
+            is_writer = self._policy.names_as_writer(self._subjects, project)
+            _remember(self._writer_in, project, is_writer)
         return is_writer
 
     def granted_globs(self, action: Action) -> set[str]:

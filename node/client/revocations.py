@@ -7,7 +7,9 @@ import click
 from node.schemas.revocations import describe_unconfirmed, parse_unconfirmed
 
 
-class _Unconfirmed(click.ClickException):
+class Unconfirmed(click.ClickException):
+    """The change was made, but is not in effect everywhere."""
+
     exit_code = 3
 
 
@@ -21,4 +23,4 @@ def remember_unconfirmed(header: str) -> None:
 def require_confirmed() -> None:
     """Raise ClickException if any response to the command that has just run has named unconfirmed members."""
     if members := click.get_current_context().meta.get(__name__):
-        raise _Unconfirmed(describe_unconfirmed(members))
+        raise Unconfirmed(describe_unconfirmed(members))

@@ -1,4 +1,4 @@
-"""The changes to grants and keys that accompany a deletion (see `ResourceKind.on_delete`).
+"""The changes to grants and keys that accompany a deletion or a loss of access (`on_delete` and `on_change`).
 
 They are normally part of the deletion's command. Those resources can belong to other projects, though, which must not
 be able to delay a revocation by changing or enlarging them. Whatever that command did not cover therefore follows it.
@@ -18,7 +18,7 @@ from consensus.state.read.view import ReadTxn
 from node.access import Caller
 from node.metadata.consistency import LinearizableReader
 from node.resources.kinds import DeletionEffects, ResourceKind
-from node.resources.plan import Key, Plan
+from node.resources.plan import Key, Plan, SideEffects
 
 MAX_BATCH_BYTES = 128 * 1024
 ATTEMPTS = 3
@@ -27,9 +27,12 @@ OnDelete = Callable[[ReadTxn, list[Key]], list[ResourceWrite]]
 
 
 class AccompanyingWrites:
-    """The writes that accompany some deletions."""
+    """The writes that accompany some deletions, and the side effects of the same change."""
 
-    def __init__(self, read: LinearizableReader, deleted: Mapping[Key, OnDelete]) -> None:
+    def __init__(
+        self, read: LinearizableReader, deleted: Mapping[Key, OnDelete], side_effects: Collection[SideEffects] = ()
+    ) -> None:
+        self._side_effects = side_effects
         self._read = read
         self._deleted = deleted
 
@@ -67,13 +70,29 @@ class AccompanyingWrites:
         return not await self._remaining()
 
     async def _remaining(self) -> list[ResourceWrite]:
-        return await self._read(self._find) if self._deleted else []
+        return await self._read(self._find) if self._deleted or self._side_effects else []
 
     def _find(self, txn: ReadTxn) -> list[ResourceWrite]:
         writes = []
         for on_delete in dict.fromkeys(self._deleted.values()):
             writes += on_delete(txn, [key for key, function in self._deleted.items() if function is on_delete])
-        return writes
+        for effects in self._side_effects:
+            writes += effects.find_writes(txn)
+        # Of two writes to one resource, the next attempt finds the other again.
+        return list({Key(write.kind, write.name): write for write in writes}.values())
+
+
+async def find_side_effects(
+    read: LinearizableReader, kinds: Mapping[str, ResourceKind[Any]], plan: Plan, caller: Caller
+) -> list[SideEffects]:
+    """Return the side effects of a plan's writes."""
+    functions = dict.fromkeys(kinds[key.kind].on_change for key in plan.writes)
+    writes = list(plan.writes.values())
+
+    def find(txn: ReadTxn) -> list[SideEffects]:
+        return [on_change(txn, writes, caller) for on_change in functions if on_change]
+
+    return await read(find) if any(functions) else []
 
 
 async def deletion_warnings(

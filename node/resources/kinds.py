@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import cached_property
@@ -28,13 +28,14 @@ if TYPE_CHECKING:
     from node.cluster.client import ClusterClient
     from node.cluster.this_member import ThisMember
     from node.config.schema import Config
-    from node.resources.plan import Key, Wanted
+    from node.resources.plan import Key, SideEffects, Wanted
     from node.schemas.resources import ResourceChange, StateSource
 
 SINGLETON_NAME = "default"
 HIDDEN_FIELD = CREDENTIALS_FIELD  # A field of a stored spec that no document can read, and that `apply` preserves.
 ORIGIN_FIELD = "origin"  # A document with this field in its spec replaces only a resource that has the same value.
 
+MAX_SPEC_BYTES = 64 * 1024
 MAX_SECRET_CHARACTERS = 16_384
 
 Secret = Annotated[str, Meta(max_length=MAX_SECRET_CHARACTERS, extra_json_schema={"writeOnly": True})]
@@ -158,6 +159,9 @@ class DeletionEffects(Protocol):
         """Return one sentence for each effect that the caller may see."""
 
 
+type OnChange = Callable[[ReadTxn, Collection[ResourceWrite], Caller], SideEffects]
+
+
 @dataclass(frozen=True)
 class ResourceKind[S: ResourceSpec]:
     """A kind of resource.
@@ -169,6 +173,7 @@ class ResourceKind[S: ResourceSpec]:
         singleton: Whether the kind has at most one resource, whose name is "default". Each of its fields needs a
             default. It is never pruned, and only `null` resets a field (see `node.resources.singletons`).
         max_count: The maximum number of cluster-wide resources of this kind.
+        max_spec_bytes: The maximum size of a spec as JSON.
         max_per_project: The maximum number in each project. With 0, a resource cannot belong to a project.
         selects_repositories: Whether the field `repositories`, if there is one, says what the resource acts on. In a
             project, it then must be within the project, and defaults to all of it.
@@ -187,6 +192,8 @@ class ResourceKind[S: ResourceSpec]:
         on_delete: A function of the keys of deleted resources. It returns the writes to other resources that accompany
             the deletion. They are not authorized. Kinds that share a function are passed to it together.
         describe_deletion: A function that reports such writes, as warnings of the change and of its dry run.
+        on_change: A function of all writes of a change that writes this kind. Its side effects
+            accompany the change as those of `on_delete` do.
         authorize: A function that sees all changes of a request by a caller without the permission manage, if the
             request writes this kind. It raises Forbidden to reject them.
         references: A function that returns the resources that a put names, and that must exist after the change.
@@ -205,6 +212,7 @@ class ResourceKind[S: ResourceSpec]:
     since: int = INITIAL_CLUSTER_VERSION
     singleton: bool = False
     max_count: int = 10_000
+    max_spec_bytes: int = MAX_SPEC_BYTES
     secret_scope: tuple[str, ...] = ("url",)
     review: Callable[[Review], Awaitable[None]] | None = None
     related: tuple[str, ...] = ()
@@ -217,6 +225,7 @@ class ResourceKind[S: ResourceSpec]:
     is_reviewed_per_project: bool = False
     on_delete: Callable[[ReadTxn, list[Key]], list[ResourceWrite]] | None = None
     describe_deletion: DeletionEffects | None = None
+    on_change: OnChange | None = None
     authorize: Callable[[Caller, list[ResourceChange]], None] | None = None
     references: Callable[[Caller, ResourceChange], list[Reference]] | None = None
     set_credentials: Callable[[AccountWrite], dict[str, Any]] | None = None

@@ -6,7 +6,7 @@ grow with the number of projects, and one project's changes do not make another'
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -88,6 +88,13 @@ class Approval:
     warnings: tuple[str, ...] = ()
 
 
+class SideEffects(NamedTuple):
+    """What a change does to other resources. `find_writes` returns the writes that remain to be made."""
+
+    warnings: list[str]
+    find_writes: Callable[[ReadTxn], list[ResourceWrite]]
+
+
 @dataclass(slots=True)
 class Plan:
     """The resources that were read, the mod indexes of their sections, and the changes to make.
@@ -104,6 +111,7 @@ class Plan:
     revocations: dict[Key, ResourceMerge] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
     approval: Approval = field(default_factory=Approval)
+    side_effects: list[SideEffects] = field(default_factory=list)
 
     @property
     def deleted(self) -> list[Key]:

@@ -26,7 +26,7 @@ from node.config.unit_fields import parse_spec
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, SecretUnavailable, TooLarge
 from node.metadata.consistency import LinearizableReader
 from node.resources import glob_limits, origins, revocations
-from node.resources.deletions import AccompanyingWrites, deletion_warnings
+from node.resources.deletions import AccompanyingWrites, deletion_warnings, find_side_effects
 from node.resources.impact import ImpactEstimator
 from node.resources.keys import Keyring
 from node.resources.kinds import HIDDEN_FIELD, ORIGIN_FIELD, InvalidField, KindGroup, ResourceKind, Review
@@ -36,7 +36,14 @@ from node.resources.results import result_of
 from node.resources.singletons import omitted_fields
 from node.resources.validation import find_kind, validate
 from node.runtime.pacing import paced
-from node.schemas.resources import MANUAL_OWNER, ApplyRequest, ApplyResult, ResourceChange, ResourceDocument
+from node.schemas.resources import (
+    BLOCK_POLICY,
+    MANUAL_OWNER,
+    ApplyRequest,
+    ApplyResult,
+    ResourceChange,
+    ResourceDocument,
+)
 from node.telemetry.logs import timestamp
 
 RETRY_SECONDS = 10.0  # How long a change is planned again while other changes keep invalidating it.
@@ -99,11 +106,13 @@ class ResourceService:
         path: str = "resources[{}].",
         caller: Caller,
         deletions: Iterable[ResourceDocument] = (),
+        has_side_effects: bool = True,
     ) -> ApplyResult:
         """Create or replace the request's resources, and optionally prune others, as one atomic change.
 
         `path` formats the position of a document as the prefix of the fields in errors. The same change deletes
-        the resources in `deletions`, provided that they still have their versions.
+        the resources in `deletions`, provided that they still have their versions. Without `has_side_effects`, the
+        `on_change` functions of the kinds are skipped.
 
         Raises:
             Forbidden: the caller may not manage one of the resources, either as it is or as it would be.
@@ -123,7 +132,7 @@ class ResourceService:
         wanted = await self._validate(request, path, cluster_version, caller)
         wanted |= {Key.of(document): _deletion(Key.of(document), document.version) for document in deletions}
         pruning = Pruning(request.owner, request.project, _lacks_owner(request)) if request.prune else None
-        return await self._change(wanted, pruning, caller, dry_run=request.dry_run)
+        return await self._change(wanted, pruning, caller, dry_run=request.dry_run, has_side_effects=has_side_effects)
 
     async def _validate(
         self, request: ApplyRequest, path: str, cluster_version: int, caller: Caller
@@ -132,7 +141,9 @@ class ResourceService:
         problems: list[Problem] = []
         async for position, given in paced(enumerate(request.resources), current_actor.get().share):
             project = given.project or (NO_PROJECT if given.kind == PROJECT_KIND else request.project)
-            owner = given.owner or request.owner
+            # An export has the owner `manual` for what commands have created, and its pipeline must prune those too.
+            is_taken_over = request.owner and given.owner == MANUAL_OWNER and not given.holds_blocks
+            owner = request.owner if is_taken_over else given.owner or request.owner
             if given.kind == PROJECT_KIND and not caller.allows(Action.MANAGE):
                 owner = ""  # This keeps the stored owner, which decides which pipeline deletes the project.
             document = msgspec.structs.replace(given, owner=owner, project=project)
@@ -174,7 +185,13 @@ class ResourceService:
         return await self._change(wanted, None, caller, dry_run=dry_run)
 
     async def _change(
-        self, wanted: dict[Key, Wanted], pruning: Pruning | None, caller: Caller, *, dry_run: bool
+        self,
+        wanted: dict[Key, Wanted],
+        pruning: Pruning | None,
+        caller: Caller,
+        *,
+        dry_run: bool,
+        has_side_effects: bool = True,
     ) -> ApplyResult:
         deadline = clock.monotonic() + RETRY_SECONDS
         while True:
@@ -183,6 +200,9 @@ class ResourceService:
             await check_references(self._read, self.kinds, plan, wanted, caller)
             plan.approval = await self.approve(caller, plan.writes.values())
             plan.warnings += await deletion_warnings(self._read, self.kinds, plan, caller)
+            if has_side_effects:
+                plan.side_effects = await find_side_effects(self._read, self.kinds, plan, caller)
+                plan.warnings += [warning for effects in plan.side_effects for warning in effects.warnings]
             if dry_run:
                 return await self._preview(plan, wanted, reviews, caller)
             old_problems = await self._find_problems(plan)
@@ -220,7 +240,11 @@ class ResourceService:
             stays_in_project = key.project and (key.kind == PROJECT_KIND or self.kinds[key.kind].has_selector)
             scope.add(repositories_of(key.project) if stays_in_project else ALL_REPOSITORIES)
 
-        impact = await self.impact.estimate(list(plan.writes.values()), caller, scope)
+        writes = dict(plan.writes)
+        for effects in plan.side_effects:
+            writes = {Key(write.kind, write.name): write for write in await self._read(effects.find_writes)} | writes
+
+        impact = await self.impact.estimate(list(writes.values()), caller, scope)
         return msgspec.structs.replace(result_of(plan, wanted, reviews, dry_run=True), impact=impact)
 
     async def _plan(self, wanted: dict[Key, Wanted], pruning: Pruning | None, caller: Caller, *, dry_run: bool) -> Plan:
@@ -323,7 +347,9 @@ class ResourceService:
 
     def _prune(self, plan: Plan, wanted: dict[Key, Wanted], pruning: Pruning, caller: Caller) -> None:
         for key, stored in sorted(plan.current.items()):
-            project, _ = split_name(key.name)
+            project, name = split_name(key.name)
+            if (key.kind, name) == BLOCK_POLICY:  # An export leaves it out.
+                continue
             is_pruned_project = key.kind == PROJECT_KIND and key.name == pruning.project
             if key in wanted or is_pruned_project or not pruning.selects(project, stored.owner):
                 continue
@@ -505,10 +531,12 @@ class ResourceService:
     async def _commit(self, plan: Plan) -> bool:
         """Propose the writes and record their version in the plan. Return False if the plan is out of date."""
         functions = {key: on_delete for key in plan.deleted if (on_delete := self.kinds[key.kind].on_delete)}
-        accompanying = AccompanyingWrites(self._read, functions)
+        accompanying = AccompanyingWrites(self._read, functions, plan.side_effects)
         result = await accompanying.commit(partial(self._propose, plan), plan.writes)
         if result.status is ResultStatus.DONE and not await accompanying.finish(self._proposer):
-            plan.warnings.append("some resources still name what was deleted, because other clients keep changing them")
+            plan.warnings.append(
+                "some grants or keys that should have ended remain, because clients keep changing them"
+            )
 
         for position, change in enumerate(plan.changes):
             if change.after and change.action != "unchanged":
@@ -527,7 +555,7 @@ class ResourceService:
             return await self._proposer.propose(command)
         except InvalidCommand as error:
             raise TooLarge(
-                f"cannot make {len(plan.writes)} changes at once ({error}); apply fewer resources"
+                f"cannot make {len(plan.writes)} changes at once ({error}); apply fewer resources, without pruning"
             ) from error
 
 

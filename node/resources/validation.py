@@ -22,7 +22,6 @@ from node.resources.kinds import SINGLETON_NAME, ResourceKind
 from node.resources.singletons import without_resets
 from node.schemas.resources import ResourceDocument
 
-MAX_SPEC_BYTES = 64 * 1024
 MAX_WRONG_FIELDS = 5
 
 
@@ -84,8 +83,9 @@ def validate(
         raise InvalidRequest(Problem(message, "name"))
 
     encoded = msgspec.json.encode(spec)
-    if len(encoded) > MAX_SPEC_BYTES:
-        raise InvalidRequest(Problem(f"the spec has {len(encoded)} bytes, and the limit is {MAX_SPEC_BYTES}", "spec"))
+    if len(encoded) > kind.max_spec_bytes:
+        message = f"the spec has {len(encoded)} bytes, and the limit is {kind.max_spec_bytes}"
+        raise InvalidRequest(Problem(message, "spec"))
     canonical: dict[str, Any] = msgspec.json.decode(encoded)  # This turns tuples into lists, as in a stored spec.
     _check_version(canonical, type_info(kind.spec_type), cluster_version, "spec")
     return canonical

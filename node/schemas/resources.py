@@ -17,6 +17,8 @@ from node.schemas.impact import Impact
 MAX_DOCUMENTS = 10_000
 # The owner of the projects, accounts and role bindings that commands and forms create. Pruning leaves them alone.
 MANUAL_OWNER = "manual"
+BLOCK_POLICY_NAME = "image-blocks"  # The policy that `meridian image block` writes, in the cluster or in a project.
+BLOCK_POLICY = ("AdmissionPolicy", BLOCK_POLICY_NAME)
 
 KindName = Annotated[str, Meta(min_length=1, max_length=63, description="The kind of resource.")]
 Version = Annotated[int, Meta(ge=0, lt=1 << 62)]
@@ -53,6 +55,11 @@ class ResourceDocument(ApiRequest, frozen=True):
     project: OptionalProject = ""
     read_only: bool = False
     state: dict[str, Any] | None = None
+
+    @property
+    def holds_blocks(self) -> bool:
+        """Whether this is the policy of `meridian image block`. Files in Git would lift later blocks."""
+        return (self.kind, self.name) == BLOCK_POLICY
 
     @property
     def qualified_name(self) -> str:

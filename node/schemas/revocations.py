@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 UNCONFIRMED_HEADER = "meridian-unconfirmed"  # The names of those members, separated by commas.
+BLOCKED_HEADER = "Meridian-Blocked"  # In the refusal of a blocked manifest, with its reason. Caches obey it.
 
 
 def parse_unconfirmed(header: str) -> set[str]:

@@ -193,7 +193,7 @@ def test_the_credentials_of_a_removed_person(cluster: ProcessCluster, removal: s
         assert person.join_refusals() == ["the token is unknown, revoked or expired"] * 3
         remaining = MANAGES if removal == "reset" else PUSHES  # A person whose password is reset has not left.
         for name, abilities in person.abilities(cluster, person.programs).items():
-            is_revoked = removal.startswith("delete") and "CI identity" not in name
+            is_revoked = removal != "reset" and "CI identity" not in name
             has_lost_its_token = name.endswith("key made with a token")  # Every removal ends personal tokens.
             assert abilities == {REFUSED if is_revoked or has_lost_its_token else remaining}, name
 

@@ -162,7 +162,7 @@ async def test_change_keeps_the_other_bindings_and_verified_tokens(
     monkeypatch.setattr(bindings, "_decode", record_decoding)
     await secured.admin.apply(grant("new", "team/**", project="team"), document("Robot", "new", project="team"))
     assert await secured.pull("other/app", token) == 200
-    assert decoded == ["team/new"]
+    assert decoded == ["team/new"] * 2  # To find the keys that the change revokes, and after the change.
 
     (await secured.admin.client.delete("/resources/RoleBinding/robot-ci")).raise_for_status()
     assert await secured.pull("other/app", token) == 401

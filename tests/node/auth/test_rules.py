@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import itertools
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -12,7 +15,7 @@ from hypothesis import strategies as st
 from consensus.model import globs
 from node.access import Action
 from node.auth.kinds import BUILT_IN_ROLES, Role, RoleBinding
-from node.auth.rules import ANONYMOUS_ACTIONS, BINDINGS, PROJECTS, Policy, Rule, decode_roles
+from node.auth.rules import ANONYMOUS_ACTIONS, BINDINGS, PROJECTS, Permissions, Policy, Rule, decode_roles
 from tests.support.seeds import examples
 
 SEGMENTS = ("a", "b", "ab")
@@ -138,3 +141,20 @@ def test_indexed_decisions_equal_a_scan_of_all_rules(bindings: list[RoleBinding]
         is_granted, is_denied = scan("user:alice", action, target)
         is_public = scan("anonymous", action, target) == (True, False)
         assert permissions.allows(action, target) == (not is_denied and (is_granted or is_public)), (action, target)
+
+
+def test_two_threads_can_share_the_cached_decisions() -> None:
+    permissions = Permissions(SimpleNamespace(names_as_writer=lambda _, name: name.endswith("0")), frozenset(), None)
+    permissions.decide = lambda _, name: SimpleNamespace(allowed=name.endswith("0"))
+
+    def count_allowed(prefix: str) -> int:
+        names = [f"{prefix}{number}" for number in range(10_000)]
+        return sum(permissions.allows(Action.PULL, name) + permissions.is_writer_in(name) for name in names)
+
+    interval = sys.getswitchinterval()
+    sys.setswitchinterval(1e-6)
+    try:
+        with ThreadPoolExecutor(2) as threads:
+            assert list(threads.map(count_allowed, "ab")) == [2000, 2000]
+    finally:
+        sys.setswitchinterval(interval)

@@ -35,11 +35,14 @@ async def test_all_keys_and_abandoned_projects_are_shown_before_a_user_is_remove
         assert ("--" in text, "meridian robot" in text) == (False, False)
 
     preview = await secured.admin.apply(document("User", "lena", {"disabled": True}), dry_run=True)
-    assert preview["warnings"] == ["this leaves the project payments without a maintainer"]
-    assert "7 keys could then only list, pull and push" in str(preview["impact"])
+    assert (preview["warnings"][-1], len(preview["warnings"])) == (
+        "this leaves the project payments without a maintainer",
+        8,
+    )
+    assert "7 keys would be revoked" in str(preview["impact"])
     assert secured.services.state.applied() == applied
 
-    await admin.submit(question, "Disable")
+    await admin.submit(question, "Disable", keep_keys="on")
     for path in ("/ui/projects/payments/robots", "/ui/access/robots"):
         text = text_of(await admin.get(path))
         assert (text.count("give its clients a new key."), "meridian robot" in text) == (7, False)

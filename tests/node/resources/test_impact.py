@@ -89,7 +89,7 @@ async def test_each_kind_reports_its_creation_and_deletion(repo: Repo, tmp_path:
         (document("Project", "team", {"public": True}), [("expose", 4)], [("block", 4)]),
         (document("Upstream", "hub", upstream), [("remove", 4)], [("block", 4), ("restrict", 4)]),
         (
-            document("BackupSchedule", "daily", {"destination": str(tmp_path / "backups"), "passphrase": "a"}),
+            document("BackupSchedule", "daily", {"destination": str(tmp_path / "backups"), "passphrase": "secret"}),
             [("copy", 5)],
             [("restrict", 5)],
         ),

@@ -15,8 +15,8 @@ from consensus.state.commands.base import Command, CommandResult
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from node.errors import InvalidRequest
 from node.resources import service
-from node.resources.kinds import ResourceKind, Review, Secret
-from node.resources.validation import MAX_SPEC_BYTES, validate
+from node.resources.kinds import MAX_SPEC_BYTES, ResourceKind, Review, Secret
+from node.resources.validation import validate
 from node.schemas.resources import ResourceDocument
 from tests.support.management import Json, ManagedNode, document, managed_node, problems
 from tests.support.toy_kinds import NEXT_VERSION, TOY, Toy, raise_to_next_version
@@ -159,6 +159,14 @@ async def test_prune_deletes_only_the_resources_of_its_owner_in_any_kind(api: Ma
     result = await api.apply(toy("red-1"), owner="red", prune=True)
     assert actions(result) == {"red-1": "unchanged", "red-2": "deleted", "rule": "deleted"}
     assert [*await sizes(api)] == ["blue", "red-1", "unowned"]
+
+
+async def test_pipeline_takes_over_the_manual_resources_in_its_files_and_no_others(api: ManagedNode) -> None:
+    await api.apply(toy("alice"), toy("bob"), toy("elsewhere"), owner="manual")
+    await api.apply(toy("alice", owner="manual"), toy("bob", owner="manual"), owner="git", prune=True)
+    result = await api.apply(toy("alice", owner="manual"), owner="git", prune=True)
+    assert actions(result) == {"alice": "unchanged", "bob": "deleted"}
+    assert (await api.get("/resources/Toy/elsewhere"))["owner"] == "manual"
 
 
 async def test_owner_stays_until_another_is_named(api: ManagedNode) -> None:

@@ -197,8 +197,8 @@ def export(client: ApiClient, kinds: Sequence[str], output: str, project: str) -
     """Print all resources as input for `meridian apply`.
 
     KIND limits the output to some kinds. The output is sorted, and has no versions, times or secret fields, so equal
-    resources give equal output. Exits with code 3 if the node cannot confirm that it is up to date. To export
-    images, use `meridian image export`.
+    resources give equal output. It leaves out the blocks of images. Exits with code 3 if the node cannot confirm that
+    it is up to date. To export images, use `meridian image export`.
 
     \b
     Examples:
@@ -216,7 +216,8 @@ def export(client: ApiClient, kinds: Sequence[str], output: str, project: str) -
         client.call(api.get_resource, api.ResourceQuery(kind=PROJECT_KIND, name=project))
 
     found = {(resource.kind, resource.project, resource.name): resource for resource in resources}
-    documents = [without_metadata(found[key]) for key in sorted(found) if not found[key].read_only]
+    exported = [found[key] for key in sorted(found) if not (found[key].read_only or found[key].holds_blocks)]
+    documents = list(map(without_metadata, exported))
     if output == "json":
         show_json(documents)
     else:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import difflib
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -70,8 +70,8 @@ async def show_resources(view: View) -> Response:
 
 @PAGES.get(_NEW)
 @PAGES.get(_EXISTING)
-async def show_editor(view: View, preview: ApplyResult | None = None) -> Response:
-    """Show the form of a new or existing resource, and the result of a dry run if there is one."""
+async def show_editor(view: View, preview: ApplyResult | None = None, entered: Mapping[str, Any] = {}) -> Response:
+    """Show the form of a new or existing resource, and the result of a dry run of the spec `entered`."""
     kind = await _find_kind(view)
     current = await _find_resource(view)
     shown = preview.changes[0].after if preview else current  # The API has removed the secrets of both.
@@ -94,7 +94,7 @@ async def show_editor(view: View, preview: ApplyResult | None = None) -> Respons
         back=_list_path(kind.name, project),
         fields=sorted(fields, key=partial(_position_in_form, kind)),
         folded=_folded_fields(kind, fields, (current, shown)),
-        form=view.form if is_form_submitted else forms.form_from(fields, shown.spec if shown else {}),
+        form=view.form if is_form_submitted else forms.form_from(fields, {**entered, **(shown.spec if shown else {})}),
         unedited=view.form.get("unedited") or forms.checksums(fields, stored_form),
         name=shown.name if shown else "",
         choices=choices,
@@ -128,7 +128,7 @@ async def save(view: View) -> Response:
     if not view["confirmed"]:
         preview = await _put(view, kind, msgspec.structs.replace(request, dry_run=True))
         if not view["apply"] or (preview.impact and preview.impact.needs_confirmation):
-            return await show_editor(view, preview)
+            return await show_editor(view, preview, document.spec)
 
     result = await _put(view, kind, request)
     message = f"{kind.title} {request.qualified_name} was {result.changes[0].action}."

@@ -85,20 +85,25 @@ def describe_deletion(txn: ReadTxn, deleted: list[plan.Key], caller: Caller) -> 
         Conflict: one of them is the caller's own key, so that a pipeline would lock itself out.
     """
     descendants = descendants_of(txn, deleted)
+    require_other_key(descendants.keys, caller, "the account that made it")
+    return [f"{title} ends with the account that made it" for title in descendants.titles(caller)]
+
+
+def require_other_key(ending: Iterable[Key], caller: Caller, cause: str) -> None:
+    """Raise Conflict if the caller is using one of the keys that would end with `cause`."""
     own_id = caller.login.credential if isinstance(caller, Principal) else ""
-    for key in descendants.keys:
+    for key in ending:
         if key.credential.id == own_id:
             raise Conflict(
-                f"nothing was changed, because {key.title} would end with the account that made it, and you are using "
-                "it; let another administrator rotate that robot first"
+                f"nothing was changed, because {key.title} would end with {cause}, and you are using it; let "
+                "another maintainer or administrator rotate that robot first"
             )
-    return [f"{title} ends with the account that made it" for title in descendants.titles(caller)]
 
 
 def end_access(txn: ReadTxn, deleted: list[plan.Key]) -> list[ResourceWrite]:
     """Return the writes that revoke what deleted accounts have made, and that remove their grants."""
     descendants = descendants_of(txn, deleted)
-    writes = _without_keys(txn, descendants.keys)
+    writes = without_keys(txn, descendants.keys)
     writes += [JOIN_TOKENS.write(token_id, None) for token_id in descendants.join_tokens]
 
     grantees = [key for key in deleted if key.kind not in _PROVIDER_KINDS]
@@ -112,7 +117,8 @@ def _robot_keys(txn: ReadTxn, is_selected: Callable[[Credential], bool]) -> list
     return keys
 
 
-def _without_keys(txn: ReadTxn, keys: Iterable[Key]) -> list[ResourceWrite]:
+def without_keys(txn: ReadTxn, keys: Iterable[Key]) -> list[ResourceWrite]:
+    """Return the writes that remove some keys from their robots."""
     ids_by_robot = defaultdict[str, set[str]](set)
     for key in keys:
         ids_by_robot[key.account.resource].add(key.credential.id)

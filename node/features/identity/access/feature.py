@@ -13,12 +13,20 @@ if TYPE_CHECKING:
 def _kinds() -> tuple[ResourceKind[Any], ...]:
     from node.auth import kinds
     from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDENTITY
-    from node.features.identity.access import accounts, delegation, descendants, grants, key_status, offboarding
+    from node.features.identity.access import (
+        accounts,
+        delegation,
+        descendants,
+        grants,
+        key_status,
+        lost_access,
+        offboarding,
+    )
 
     providers = (OIDC_PROVIDER, LDAP_PROVIDER)
     provider_names = tuple(kind.name for kind in providers)
     granting = partial(replace, authorize=delegation.authorize_changes)
-    removing_people = partial(replace, find_problems=key_status.limit_warnings)
+    removing_people = partial(replace, find_problems=key_status.limit_warnings, on_change=lost_access.end_lost_access)
     ending_access = partial(replace, on_delete=descendants.end_access, describe_deletion=descendants.describe_deletion)
     caseless = partial(replace, has_caseless_names=True)
     reviewed_providers = [

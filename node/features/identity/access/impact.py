@@ -17,7 +17,7 @@ from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDE
 from node.auth.rules import BINDINGS
 from node.auth.state import AccessState, Account, StateCache, programs_in
 from node.cluster.settings import SETTINGS_KIND
-from node.features.identity.access.descendants import descendants_of
+from node.features.identity.access.descendants import descendants_of, key_titles
 from node.features.identity.access.key_status import keys_of
 from node.management.projects import allows_in_project
 from node.resources.comparison import Comparison, Effect, ImpactCheck
@@ -49,6 +49,7 @@ class _Access:
             self._permissions = state.policy.permissions(state.subjects_of(subject))
 
         self.networks = set(self._account.spec.get("allowed_networks", ()) if self._account else ())
+        self.keys = set(self._account.credentials if self._account else ())
         self.valid_keys = _valid_keys(state, self._account) if self._account else set()
         granted = {glob for action in _ACTIONS for glob in self._permissions.granted_globs(action)}
         self.first_segments = set(map(globs.first_segment, granted))
@@ -76,7 +77,8 @@ def _compare(comparison: Comparison) -> None:
 
     before = StateCache().load(comparison.before)
     after = StateCache().load(comparison.after)
-    if comparison.changed(USER.name):
+    _add_revoked_keys(comparison, before, after)
+    if comparison.changed(USER.name, GROUP.name, ROLE.name, ROLE_BINDING.name):
         _add_limited_keys(comparison, before, after)
 
     accounts = {*_changed_accounts(comparison, before), *_changed_accounts(comparison, after)}
@@ -112,11 +114,22 @@ def _compare(comparison: Comparison) -> None:
             comparison.add_repository(effect, repository, found)
 
 
+def _add_revoked_keys(comparison: Comparison, before: AccessState, after: AccessState) -> None:
+    """Count the keys that the side effects of the change remove from their robots."""
+    for name in comparison.changed(ROBOT.name):
+        old = before.accounts.get(f"robot:{name}")
+        new = after.accounts.get(f"robot:{name}")
+        revoked = [key for key in keys_of([old]) if key.credential.id not in new.credentials] if old and new else []
+        for title in key_titles(revoked, comparison.caller):
+            comparison.add(_REVOKED, title, ["the person who made it loses access"], unit="key")
+
+
 def _add_limited_keys(comparison: Comparison, before: AccessState, after: AccessState) -> None:
-    """Count the keys and CI identities whose creator is disabled. The keys of a deleted one are revoked."""
+    """Count the keys and CI identities that remain although their creator loses access."""
     for key in comparison.until_deadline(keys_of(programs_in(comparison.after, after, None))):
         creator = after.lost_creator(*key)
-        if creator in after.accounts and not before.lost_creator(*key):
+        is_visible = allows_in_project(comparison.caller, Action.MANAGE, key.account.project)
+        if is_visible and creator in after.accounts and not before.lost_creator(*key):
             comparison.add(_LIMITED, key.title, [f"made by {creator}"], unit="key")
 
 
@@ -135,7 +148,7 @@ def _differences(
         yield _GRANTED, f"{subject} is accepted outside its former allowed_networks"
     if Action.PULL in old & new and not _covers(after.networks, before.networks):
         yield _BLOCKED, f"{subject} is refused outside its new allowed_networks"
-    if Action.PULL in (old & new) - public and before.valid_keys - after.valid_keys:
+    if Action.PULL in (old & new) - public and (before.valid_keys - after.valid_keys) & after.keys:
         yield _BLOCKED, f"{subject} has a key that is older than its new lifetime"
 
 

@@ -150,6 +150,7 @@ async def create_robot_key(services: Services, request: RobotKeyRequest) -> NewK
     wherever a role binding allows the robot to.
     """
     account = await _find_robot(services, request.qualified_name)
+    _require_usable(account)
     services.caller.require_recent_login()
     cluster_version = await services.read(lambda txn: txn.cluster_version)
     key, secret = new_key(**key_fields(services.caller, account, cluster_version))
@@ -349,3 +350,12 @@ async def _new_key(services: Services, key: Key, secret: str) -> NewKey:
     state = await services.read(services.access.load)
     registry = services.config.http.external_url.rstrip("/").partition("://")[2]
     return NewKey(key.account.login_name, secret, key.credential.id, expiry_of(state, key), registry)
+
+
+def _require_usable(robot: Account) -> None:
+    """Raise Conflict if a new key of the robot would be refused."""
+    edit = f"`meridian edit Robot {robot.resource}`"
+    if robot.spec.get("disabled"):
+        raise Conflict(f"{robot.name} is disabled, so a new key would not work; enable it first with {edit}")
+    if 0 < robot.expires_ms <= clock.cluster_ms():
+        raise Conflict(f"{robot.name} has expired, so a new key would not work; extend it first with {edit}")

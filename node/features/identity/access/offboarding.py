@@ -1,7 +1,7 @@
 """The operations that end a person's access: deleting or disabling a user, and resetting a password.
 
-The person's own credentials end at once. A deletion also ends the robot keys and reusable join tokens that the person
-created. Otherwise those are listed, as the person's CI identities always are, and revoked only on request.
+The person's own credentials end at once. Deleting or disabling also ends the robot keys and reusable join tokens that
+the person created. A reset lists those, as the person's CI identities always are, and revokes them only on request.
 `AccessState.lost_creator` limits the keys and CI identities in the meantime.
 """
 
@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import Annotated
+from typing import Annotated, NamedTuple
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -82,6 +82,13 @@ RevokeKeys = Annotated[
         description="Whether to revoke the robot keys, CI identities and reusable join tokens that the person created."
     ),
 ]
+KeepKeys = Annotated[
+    bool,
+    Meta(
+        description="Whether to keep the robot keys and reusable join tokens that the person created. The keys can "
+        "then only list, pull and push."
+    ),
+]
 KeyFilter = Callable[[AccessState, Key], bool]
 
 
@@ -92,13 +99,7 @@ class UserDeletion(ApiRequest, frozen=True):
     revoke_keys: Annotated[bool, Meta(description="Whether to delete the CI identities that the user created too.")] = (
         False
     )
-    keep_keys: Annotated[
-        bool,
-        Meta(
-            description="Whether to keep the robot keys and reusable join tokens that the user created. The keys can "
-            "then only list, pull and push."
-        ),
-    ] = False
+    keep_keys: KeepKeys = False
     dry_run: DryRun = False
 
 
@@ -109,6 +110,7 @@ class UserUpdate(ApiRequest, frozen=True):
     disabled: bool
     revoke_keys: RevokeKeys = False
     dry_run: DryRun = False
+    keep_keys: KeepKeys = False
 
 
 class PasswordChange(ApiRequest, frozen=True):
@@ -140,23 +142,37 @@ class UserChanged(AccountChanged, frozen=True):
         return [key for key in self.keys if key.state == "revoked"]
 
 
+class _Ending(NamedTuple):
+    """What ends with a user. `keys` stands for robot keys and reusable join tokens."""
+
+    keys: bool
+    ci_identities: bool
+
+    @classmethod
+    def of(cls, request: UserDeletion | UserUpdate) -> _Ending:
+        if request.keep_keys and request.revoke_keys:
+            raise InvalidRequest(Problem("it cannot be combined with revoke_keys", "keep_keys"))
+        return cls(keys=not request.keep_keys, ci_identities=request.revoke_keys)
+
+    def covers(self, *, is_robot_key: bool) -> bool:
+        return self.keys if is_robot_key else self.ci_identities
+
+
 @operation("DELETE", "/users", Action.MANAGE, NotFound, Conflict)
 async def delete_user(services: Services, deletion: UserDeletion) -> UserChanged:
     """Delete a user, with its tokens, its grants, and the robot keys and reusable join tokens that it created.
 
     The user of an identity provider can log in again if the provider allows it. Disabling the user prevents that.
     """
-    if deletion.keep_keys and deletion.revoke_keys:
-        raise InvalidRequest(Problem("it cannot be combined with revoke_keys", "keep_keys"))
+    ending = _Ending.of(deletion)
 
     def is_ended(key: KeyStatus) -> bool:
-        is_robot_key = bool(key.id)
-        return deletion.revoke_keys or (is_robot_key and not deletion.keep_keys)
+        return ending.covers(is_robot_key=bool(key.id))
 
     principal = f"user:{deletion.user}"
     write = ResourceWrite(EXTERNAL_USER if "/" in deletion.user else USER.name, deletion.user, None)
     keys = await _keys_from(services, principal, revoke=False, after=[write])
-    ended_keys = tuple(_as_revoked(key) for key in keys if is_ended(key))
+    ended_keys = tuple(as_revoked(key) for key in keys if is_ended(key))
     join_tokens = await _created_join_tokens(services, principal, revoke=False)
     ended_tokens = () if deletion.keep_keys else join_tokens
     if not (ended_keys or ended_tokens):  # Otherwise the request may repeat one that failed half-way.
@@ -199,8 +215,10 @@ async def _delete_account(services: Services, write: ResourceWrite, *, keep_keys
 async def update_user(services: Services, update: UserUpdate) -> UserChanged:
     """Disable or enable a local user, or the user of an identity provider.
 
-    Disabling ends the user's sessions and tokens permanently. The user keeps its password and its roles.
+    Disabling ends the user's sessions and tokens permanently, and the robot keys and reusable join tokens that it
+    created. The user keeps its password and its roles.
     """
+    ending = _Ending.of(update)
     account = await find_account(services, f"user:{update.user}")
 
     def change(spec: Spec | None) -> Spec:
@@ -224,10 +242,10 @@ async def update_user(services: Services, update: UserUpdate) -> UserChanged:
     draft = ResourceWrite(account.kind, account.resource, msgspec.json.encode(change(account.spec)))
     approval = await approve([draft])
     if update.dry_run:
-        result = await _preview(services, account.name, draft, revoke_keys=update.revoke_keys)
+        result = await _preview(services, account.name, draft, ending)
     else:
         await write(merge=merge, approve=approve)
-        result = await _result(services, account.name, revoke_keys=update.revoke_keys)
+        result = await _result(services, account.name, ending)
 
     warnings = [*approval.warnings, *result.warnings]
     stored = await services.read(lambda txn: get_resource(txn, USER.name, account.resource))
@@ -265,7 +283,7 @@ async def set_password(services: Services, change: PasswordChange) -> UserChange
 
     await change_credentials(services, account, replace_password, replaced_types=replaced_types)
     if is_reset or change.revoke_keys:
-        return await _result(services, principal, revoke_keys=change.revoke_keys)
+        return await _result(services, principal, _Ending(change.revoke_keys, change.revoke_keys))
     return UserChanged(principal=principal)
 
 
@@ -299,21 +317,25 @@ def _with_ended_credentials(before: Spec, after: Spec) -> Spec:
     return with_credentials(after, renewed)
 
 
-async def _result(services: Services, principal: str, *, revoke_keys: bool) -> UserChanged:
-    """List or revoke the keys that a user created, and warn about everything that the user may still know."""
-    keys = await _keys_from(services, principal, revoke=revoke_keys)
-    join_tokens = await _created_join_tokens(services, principal, revoke=revoke_keys)
-    warnings = await _warnings(services, principal, keys, join_tokens, are_tokens_revoked=revoke_keys)
+async def _result(services: Services, principal: str, ending: _Ending) -> UserChanged:
+    """Revoke or list the keys that a user created, and warn about everything that the user may still know."""
+
+    def is_ended(_: AccessState, key: Key) -> bool:
+        return principal in key.credential.creators and ending.covers(is_robot_key=key.credential.type == "key")
+
+    keys = await created_keys(services, None, is_ended, revoke=True)
+    keys += await _keys_from(services, principal, revoke=False)
+    join_tokens = await _created_join_tokens(services, principal, revoke=ending.keys)
+    warnings = await _warnings(services, principal, keys, join_tokens, are_tokens_revoked=ending.keys)
     return UserChanged(principal, keys, join_tokens, warnings)
 
 
-async def _preview(services: Services, principal: str, draft: ResourceWrite, *, revoke_keys: bool) -> UserChanged:
+async def _preview(services: Services, principal: str, draft: ResourceWrite, ending: _Ending) -> UserChanged:
     """Return what `_result` would return after a write to the user."""
     keys = await _keys_from(services, principal, revoke=False, after=[draft])
-    if revoke_keys:
-        keys = tuple(map(_as_revoked, keys))
+    keys = tuple(as_revoked(key) if ending.covers(is_robot_key=bool(key.id)) else key for key in keys)
     join_tokens = await _created_join_tokens(services, principal, revoke=False)
-    warnings = await _warnings(services, principal, keys, join_tokens, are_tokens_revoked=revoke_keys)
+    warnings = await _warnings(services, principal, keys, join_tokens, are_tokens_revoked=ending.keys)
     return UserChanged(principal, keys, join_tokens, warnings)
 
 
@@ -415,11 +437,12 @@ async def created_keys(
                 raise Forbidden(f"access denied: {services.caller.name} may not revoke {key.title}: {reason}")
         for key in keys:
             await _revoke(services, key)
-        revoked += map(_as_revoked, statuses)
+        revoked += map(as_revoked, statuses)
     raise Conflict(KEYS_KEEP_CHANGING)
 
 
-def _as_revoked(status: KeyStatus) -> KeyStatus:
+def as_revoked(status: KeyStatus) -> KeyStatus:
+    """Return the status that a key has once it is revoked."""
     return replace(status, state="revoked", problem="", remedy="")
 
 

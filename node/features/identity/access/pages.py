@@ -225,10 +225,10 @@ async def delete_user(view: View) -> Response:
 
 @PAGES.post("/access/users/disable")
 async def disable_user(view: View) -> Response:
-    """Disable a user, and revoke the robot keys that it created if that is asked for."""
+    """Disable a user and, unless they are to be kept, revoke the robot keys that it created."""
     name = view["name"]
     is_preview = not view.form.get("confirmed")
-    update = offboarding.UserUpdate(name, True, revoke_keys=bool(view["revoke_keys"]), dry_run=is_preview)
+    update = offboarding.UserUpdate(name, True, keep_keys=bool(view["keep_keys"]), dry_run=is_preview)
     change = await view.api.call(offboarding.update_user, update)
     if is_preview:
         return _confirm_removal(view, "Disable", change)

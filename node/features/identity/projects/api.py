@@ -39,7 +39,14 @@ from node.errors import Conflict, InvalidRequest, NotFound, Problem
 from node.features.content.resources.api import DryRun
 from node.features.content.resources.choices import grantable_roles
 from node.features.identity.access.key_status import Key, KeyStatus, find_key_warnings
-from node.features.identity.access.offboarding import RevokeKeys, connection_warnings, created_keys, key_advice
+from node.features.identity.access.offboarding import (
+    KeepKeys,
+    RevokeKeys,
+    as_revoked,
+    connection_warnings,
+    created_keys,
+    key_advice,
+)
 from node.features.identity.projects import members
 from node.features.identity.projects.members import BindingChanges, ProjectMember, Visibility
 from node.management.operation import operation
@@ -103,6 +110,11 @@ class ProjectMemberRemoval(ProjectQuery, frozen=True):
     subject: Subject
     dry_run: DryRun = False
     revoke_keys: RevokeKeys = False
+    keep_keys: KeepKeys = False
+
+    def __post_init__(self) -> None:
+        if self.keep_keys and self.revoke_keys:
+            raise ValueError("keep_keys cannot be combined with revoke_keys")
 
 
 class ProjectMemberRole(ProjectQuery, frozen=True):
@@ -267,7 +279,7 @@ async def delete_project(services: Services, deletion: ProjectDeletion) -> Apply
 
 @operation("PUT", "/projects/{project}/members", Action.MANAGE, NotFound, Conflict, delegated=Action.GRANT)
 async def set_project_member(services: Services, request: ProjectMemberRole) -> ApplyResult:
-    """Add a member to a project, or replace the role that it has on the whole project.
+    """Add a member to a project, or replace its roles there, including those on single repositories.
 
     A local account must exist. The user of an identity provider need not have logged in, but then causes a warning.
     """
@@ -287,7 +299,7 @@ async def set_project_member(services: Services, request: ProjectMemberRole) -> 
 
 @operation("DELETE", "/projects/{project}/members", Action.MANAGE, NotFound, Conflict, delegated=Action.GRANT)
 async def remove_project_member(services: Services, removal: ProjectMemberRemoval) -> MemberRemoved:
-    """Remove every role that the role bindings of a project give to a subject, and list the keys that it created.
+    """Remove every role that the role bindings of a project give to a subject, and the robot keys that it made.
 
     Only an administrator can remove the last user or group that maintains the project.
     """
@@ -302,15 +314,20 @@ async def remove_project_member(services: Services, removal: ProjectMemberRemova
         raise NotFound(f"{subject} is not a member of the project {project}")
     _keep_one_maintainer(state, services.caller, project, subject, bindings)
 
-    result = await _change_bindings(services, members.plan_removal(spellings, bindings), dry_run=removal.dry_run)
-    keys = await find_keys(revoke=False)
+    earlier_keys = await find_keys(revoke=False)
+    changes = members.plan_removal(spellings, bindings)
+    result = await _change_bindings(services, changes, dry_run=removal.dry_run, keep_keys=removal.keep_keys)
     if removal.dry_run:
-        return MemberRemoved(**msgspec.structs.asdict(result), keys=keys)
+        return MemberRemoved(**msgspec.structs.asdict(result), keys=earlier_keys)
 
+    keys = await find_keys(revoke=False)
+    remaining = {(key.principal, key.id) for key in keys}
+    ended = [as_revoked(key) for key in earlier_keys if (key.principal, key.id) not in remaining]
     about_listed_keys = {key.warning for key in keys}
     warnings = [warning for warning in result.warnings if warning not in about_listed_keys]
     if removal.revoke_keys:
         keys = await find_keys(revoke=True)
+    keys = (*ended, *keys)
     warnings += key_advice(subject, keys)
     warnings += await connection_warnings(services, project, subject)
     warnings += _remaining_access(await services.read(services.access.load), project, subject)
@@ -455,13 +472,18 @@ async def _apply(
     deletions: Sequence[ResourceDocument] = (),
     *,
     dry_run: bool,
+    keep_keys: bool = False,
 ) -> ApplyResult:
     request = ApplyRequest(resources=tuple(documents), dry_run=dry_run)
-    return await services.resources.apply(request, path="", caller=services.caller, deletions=deletions)
+    return await services.resources.apply(
+        request, path="", caller=services.caller, deletions=deletions, has_side_effects=not keep_keys
+    )
 
 
-async def _change_bindings(services: Services, changes: BindingChanges, *, dry_run: bool) -> ApplyResult:
-    result = await _apply(services, changes.writes, changes.deletions, dry_run=dry_run)
+async def _change_bindings(
+    services: Services, changes: BindingChanges, *, dry_run: bool, keep_keys: bool = False
+) -> ApplyResult:
+    result = await _apply(services, changes.writes, changes.deletions, dry_run=dry_run, keep_keys=keep_keys)
     return _with_warnings(result, _pipeline_warnings(result))
 
 

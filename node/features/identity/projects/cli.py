@@ -18,7 +18,12 @@ from node.client.previews import confirm_impact, dry_run_option, is_interactive,
 from node.features.content.resources import api as resources
 from node.features.content.resources.documents import describe_values
 from node.features.content.resources.options import complete_projects
-from node.features.identity.access.cli.accounts import complete_roles, revoke_keys_option, show_created_keys
+from node.features.identity.access.cli.accounts import (
+    complete_roles,
+    keep_keys_option,
+    revoke_keys_option,
+    show_created_keys,
+)
 from node.features.identity.projects import api
 from node.features.identity.projects.members import ProjectMember, describe_opening, parse_subject
 from node.schemas.resources import ApplyResult, ResourceDocument
@@ -233,27 +238,39 @@ def add_member(
 @project.command("remove-member")
 @_name_argument
 @click.argument("subject")
+@keep_keys_option
 @revoke_keys_option
 @dry_run_option
 @yes_option
 @pass_client
 @json_option
 def remove_member(
-    client: ApiClient, name: str, subject: str, *, revoke_keys: bool, dry_run: bool, yes: bool, as_json: bool
+    client: ApiClient,
+    name: str,
+    subject: str,
+    *,
+    keep_keys: bool,
+    revoke_keys: bool,
+    dry_run: bool,
+    yes: bool,
+    as_json: bool,
 ) -> None:
     """Remove a member from a project.
 
     Once the command returns, every region enforces the change. Only an administrator can remove the last maintainer.
 
-    The command lists the project's robot keys and CI identities that the member created. They can only list, pull and
-    push until they are rotated. To revoke them, give --revoke-keys, which also works after the member has been removed.
+    The project's robot keys that the member made end too. On a terminal, the command lists them first, because a pull
+    Secret may have one. Keys that you keep, and the member's CI identities, can only list, pull and push until they are
+    rotated or applied again. --revoke-keys ends those too, also after the member has been removed.
 
     \b
     Example:
       meridian project remove-member payments bob
     """
+    if keep_keys and revoke_keys:
+        raise click.UsageError("--keep-keys cannot be combined with --revoke-keys")
     client.timeout = SLOW_TIMEOUT_SECONDS
-    removal = api.ProjectMemberRemoval(name, parse_subject(subject), dry_run, revoke_keys)
+    removal = api.ProjectMemberRemoval(name, parse_subject(subject), dry_run, revoke_keys, keep_keys)
     confirm_impact(client, api.remove_project_member, removal, skip=yes or dry_run)
     result = client.call(api.remove_project_member, removal)
     _show_result(result, f"{removal.subject} removed from the project {name}", as_json=as_json)

@@ -171,11 +171,14 @@ def grants_of(spellings: Set[str], bindings: Sequence[ResourceDocument]) -> list
 def plan_role(
     state: AccessState, project: str, subject: str, role: str, bindings: Sequence[ResourceDocument]
 ) -> BindingChanges:
-    """Plan to make `role` the subject's only role on the whole project. Grants on some of its repositories stay."""
+    """Plan to make `role` the subject's only role in the project, and to give it on all repositories."""
     everything = repositories_of(project)
     spellings = state.spellings(subject)
-    current = [binding for binding in grants_of(spellings, bindings) if everything in binding.spec["repositories"]]
-    reusable = [binding for binding in current if binding.spec["role"] == role or len(binding.spec["subjects"]) == 1]
+    current = grants_of(spellings, bindings)
+    on_everything = [binding for binding in current if everything in binding.spec["repositories"]]
+    reusable = [
+        binding for binding in on_everything if binding.spec["role"] == role or len(binding.spec["subjects"]) == 1
+    ]
 
     changes = BindingChanges()
     if reusable:

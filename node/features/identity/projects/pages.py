@@ -85,7 +85,7 @@ async def change_member(view: View) -> Response:
     if not view["remove"]:
         request = api.ProjectMemberRole(project, subject, view["role"])
         with showing_at("subject", "subjects"):
-            if question := await _confirm_audience(view, request, path):
+            if question := await _confirm_role(view, request, path):
                 return question
             added = await view.api.call(api.set_project_member, request)
         return view.redirect(path, with_warnings(f"{subject} has the role {view['role']}.", added.warnings))
@@ -93,8 +93,7 @@ async def change_member(view: View) -> Response:
     removal = api.ProjectMemberRemoval(project, subject, dry_run=not view.form.get("confirmed"))
     result = await view.api.call(api.remove_project_member, removal)
     effects = ["It loses all of its roles in the project, in every region at once."]
-    if result.keys:
-        effects.append("The robot keys that it created can only list, pull and push until they are rotated.")
+    effects += result.warnings
     if question := view.confirm(f"Remove {subject} from {project}?", "Remove", path, effects, result.impact):
         return question
 
@@ -102,12 +101,17 @@ async def change_member(view: View) -> Response:
     return view.redirect("/projects" if is_self else path, with_warnings(f"Removed {subject}.", result.warnings))
 
 
-async def _confirm_audience(view: View, request: api.ProjectMemberRole, back: str) -> Response | None:
-    """Return a page that asks for confirmation, if the new member stands for everyone."""
-    if view.form.get("confirmed") or request.subject not in (ANONYMOUS, AUTHENTICATED):
+async def _confirm_role(view: View, request: api.ProjectMemberRole, back: str) -> Response | None:
+    """Return a page that asks for confirmation, if the member stands for everyone, or if keys would end."""
+    if view.form.get("confirmed"):
         return None
 
     preview = await view.api.call(api.set_project_member, replace(request, dry_run=True))
+    if request.subject not in (ANONYMOUS, AUTHENTICATED):
+        ends_keys = preview.impact and any(effect.unit == "key" for effect in preview.impact.consequences)
+        question = f"Give {request.subject} the role {request.role}?"
+        return view.confirm(question, "Change the role", back, preview.warnings, preview.impact) if ends_keys else None
+
     question, effect = describe_opening(request.project, request.subject, request.role)
     button = "Make public" if request.subject == ANONYMOUS else "Open the project"
     return view.confirm(question, button, back, [effect, *preview.warnings], preview.impact)

@@ -51,6 +51,9 @@ _role_option = click.option(
 )
 _project_option = project_option("The project to which the robot belongs. NAME can also be written as PROJECT/NAME.")
 _user_option = click.option("--user", "username", metavar="NAME", default="", help="Act on another user's tokens.")
+keep_keys_option = click.option(
+    "--keep-keys", is_flag=True, help="Keep the robot keys and reusable join tokens that the person created."
+)
 revoke_keys_option = click.option(
     "--revoke-keys",
     is_flag=True,
@@ -201,6 +204,7 @@ def list_users(client: ApiClient, as_json: bool) -> None:
 @user.command("update")
 @click.argument("name", required=False)
 @click.option("--disable/--enable", "disabled", default=None, help="Refuse the user's logins, or allow them again.")
+@keep_keys_option
 @revoke_keys_option
 @password_stdin_option
 @dry_run_option
@@ -212,6 +216,7 @@ def update_user(  # noqa: PLR0913
     name: str | None,
     *,
     disabled: bool | None,
+    keep_keys: bool,
     revoke_keys: bool,
     password_stdin: bool,
     dry_run: bool,
@@ -221,8 +226,8 @@ def update_user(  # noqa: PLR0913
     """Set a local user's password, or disable or enable a user.
 
     NAME is a local user or PROVIDER/USER, and defaults to you. Disabling a user, or resetting another user's password,
-    ends that user's sessions and tokens, and lists the robot keys that the user created. On a terminal, disabling asks
-    first.
+    ends that user's sessions and tokens. Disabling also ends the robot keys that the user created, and asks first on a
+    terminal. A reset lists those keys.
 
     Changing your own password ends your sessions, and you keep your tokens. Unless you are an administrator, you are
     asked for the current password. With --password-stdin, the new one is on the first line, and the current one on the
@@ -232,7 +237,7 @@ def update_user(  # noqa: PLR0913
     Examples:
       meridian user update
       meridian user update bob --password-stdin < file
-      meridian user update corp/bob --disable --revoke-keys
+      meridian user update corp/bob --disable
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
     caller = client.call(sessions.get_identity, ApiRequest())
@@ -255,7 +260,7 @@ def update_user(  # noqa: PLR0913
         raise click.UsageError("--revoke-keys cannot be combined with --enable")
     if disabled and is_self:
         raise click.ClickException("you cannot disable yourself; use another administrator, or --config on a node")
-    update = offboarding.UserUpdate(name, disabled, revoke_keys, dry_run)
+    update = offboarding.UserUpdate(name, disabled, revoke_keys, dry_run, keep_keys)
     if disabled and not (dry_run or yes) and is_interactive():
         preview = client.call(offboarding.update_user, msgspec.structs.replace(update, dry_run=True))
         _confirm(preview, f"Disabling user:{name} also affects the following.")
@@ -287,7 +292,7 @@ def _set_password(
 
 @user.command("delete")
 @click.argument("name")
-@click.option("--keep-keys", is_flag=True, help="Keep the robot keys and reusable join tokens that the user created.")
+@keep_keys_option
 @click.option("--revoke-keys", is_flag=True, help="Also delete the CI identities that the user created.")
 @dry_run_option
 @yes_option

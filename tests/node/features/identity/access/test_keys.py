@@ -64,7 +64,8 @@ async def test_a_robot_expires_with_its_tokens(secured: SecuredNode, monkeypatch
     advance_wall_clock(monkeypatch, 601)
     assert await pulls(secured, robot, token) == [401, 401]
     for expires, status in (("9999-12-31T23:59:59-23:59", 200), ("0001-01-01T00:00:00+23:59", 401)):
-        assert await pulls(secured, await secured.robot("ci", "reader", expires=expires)) == [status]
+        await secured.admin.apply(document("Robot", "ci", {"expires": expires}))
+        assert await pulls(secured, robot) == [status]
 
 
 async def test_credentials_survive_apply_but_not_deletion(secured: SecuredNode) -> None:

@@ -9,7 +9,10 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from chaos.harness.access import binding
+from node.auth.credentials import Credential
 from node.auth.providers.identity import AccountRefused, ExternalIdentity
+from node.features.identity.access import lost_access
+from node.features.identity.access.key_status import Key
 from node.features.identity.access.offboarding import why_guessable_in_thread
 from tests.support.access import Credentials, SecuredNode, Sender, advance_wall_clock
 from tests.support.console.client import Browser
@@ -50,13 +53,15 @@ async def gitops(team: Team) -> Credentials:
 
 
 REMOVALS: dict[str, Callable[[Team], Awaitable[str]]] = {
-    "delete": lambda team: team.run("root", "user delete bob --keep-keys"),
+    "delete": lambda team: team.run("root", "user delete bob"),
     "disable": lambda team: team.run("root", "user update bob --disable"),
     "remove the group": lambda team: team.run("carol", "project remove-member pay group:staff --yes"),
     "demote the group": lambda team: team.run("carol", "project add-member pay group:staff --role writer --yes"),
     "leave the group": lambda team: apply_as_root(team, document("Group", "staff", {"members": []})),
     "disable in a file": lambda team: apply_as_root(team, document("User", "bob", {"disabled": True})),
     "deny": lambda team: apply_as_root(team, binding("gone", "user:bob", "maintainer", effect="deny")),
+    "deny pushes": lambda team: apply_as_root(team, binding("gone", "user:bob", "writer", effect="deny")),
+    "deny a part": lambda team: apply_as_root(team, binding("gone", "user:bob", "writer", "pay/app", effect="deny")),
 }
 
 
@@ -65,10 +70,72 @@ async def apply_as_root(team: Team, resource: Json) -> str:
 
 
 @pytest.mark.parametrize("removal", REMOVALS)
-async def test_every_removal_limits_the_keys_until_they_are_rotated(
-    team: Team, gitops: Credentials, removal: str
-) -> None:
-    output = await REMOVALS[removal](team)
+async def test_every_removal_ends_the_keys_and_names_them(team: Team, gitops: Credentials, removal: str) -> None:
+    others = await new_key(team.node, team.users["carol"], "pay/gitops")
+    assert "robot:pay/gitops" in await REMOVALS[removal](team)
+    assert (await team.node.call(gitops, "GET", "/auth/identity")).status_code == 401
+    assert await abilities(team.node, others) == ["push", "delete", "grant"]
+
+
+async def test_the_preview_lists_the_keys_and_a_pipeline_cannot_end_its_own(team: Team, gitops: Credentials) -> None:
+    preview = await team.run("carol", "project remove-member pay group:staff --dry-run")
+    assert "1 key would be revoked" in preview
+    assert "robot:pay/gitops ends with the access of the person who made it" in preview
+
+    assert await apply(team.node, gitops, binding("staff", "group:staff", "reader", "pay/**")) == 409
+    assert await abilities(team.node, gitops) == ["push", "delete", "grant"]
+
+
+async def test_a_rule_for_everyone_ends_no_key(team: Team, gitops: Credentials) -> None:
+    await apply_as_root(team, binding("freeze", "authenticated", "maintainer", "pay/frozen", effect="deny"))
+    assert await abilities(team.node, gitops) == ["push"]
+
+
+@pytest.mark.parametrize("everyone", ["anonymous", "authenticated"])
+async def test_a_kept_key_survives_the_end_of_public_access(team: Team, gitops: Credentials, everyone: str) -> None:
+    await team.node.admin.apply(in_project("pay", binding("all", everyone, "reader", "pay/**")))
+    await team.run("carol", "project remove-member pay group:staff --yes --keep-keys")
+    await team.run("carol", f"project remove-member pay {everyone} --yes")
+    assert await abilities(team.node, gitops) == ["push"]
+
+
+async def test_a_new_required_group_ends_the_keys_of_those_outside_it(team: Team) -> None:
+    node = team.node
+    spec = {"issuer": "https://login.example", "client_id": "id"}
+    devs = in_project("pay", binding("devs", "group:corp/devs", "maintainer", "pay/**"))
+    await node.admin.apply(document("OidcProvider", "corp", spec), devs)
+    state = await node.services.read(node.services.access.load)
+    await node.services.logins.external.record(state, "corp", ExternalIdentity("dan", "dan", ("devs",)))
+    before = await node.services.read(node.services.access.load)
+    await team.run("root", "robot create ci --project pay --role writer")
+    await node.admin.apply(document("OidcProvider", "corp", spec | {"required_groups": ["staff"]}))
+    after = await node.services.read(node.services.access.load)
+
+    creator_ids = {"user:corp/dan": before.accounts["user:corp/dan"].id}
+    credential = Credential(id="key", type="key", actions=("pull",), creator_ids=creator_ids)
+    key = Key(after.accounts["robot:pay/ci"], credential)
+    assert [lost_access._ends(before, state, key) for state in (before, after)] == [False, True]
+
+
+async def test_applying_an_export_keeps_the_blocks(team: Team) -> None:
+    await team.node.admin.node.push_image("pay/app", "v1")
+    await team.run("carol", "image block pay/app:v1 --reason leak --yes")
+    exported = await team.run("carol", "export --project pay")
+    await team.run("carol", "apply --yes -f - --project pay --owner manual --prune", exported)
+    assert await team.node.pull("pay/app", team.users["carol"]) == 403
+
+
+async def test_a_new_role_replaces_the_roles_on_single_repositories(team: Team) -> None:
+    await team.node.admin.apply(in_project("pay", binding("narrow", "user:bob", "writer", "pay/app")))
+    await team.run("carol", "project add-member pay bob --role reader --yes")
+    assert await abilities(team.node, team.users["bob"]) == []
+
+
+@pytest.mark.parametrize(
+    "command", ["user delete bob", "user update bob --disable", "project remove-member pay group:staff --yes"]
+)
+async def test_kept_keys_are_limited_until_they_are_rotated(team: Team, gitops: Credentials, command: str) -> None:
+    output = await team.run("root", f"{command} --keep-keys")
     assert "robot:pay/gitops can only list, pull and push" in output
     assert await abilities(team.node, gitops) == ["push"]
     assert await apply(team.node, gitops, binding("back", "user:bob", "maintainer", "pay/**")) == 403
@@ -96,7 +163,7 @@ async def test_the_flag_works_after_a_removal_and_only_in_the_project(team: Team
     creators = {"pay/ci": "bob", "pay/kept": "carol", "web/ci": "bob"}
     keys = [await team.json(user, f"robot create {robot} --role writer") for robot, user in creators.items()]
 
-    assert "--revoke-keys" in await team.run("carol", "project remove-member pay bob --yes")
+    assert "--revoke-keys" in await team.run("carol", "project remove-member pay bob --yes --keep-keys")
     assert "revoked" in await team.run("carol", "project remove-member pay bob --yes --revoke-keys")
     responses = [await team.node.call((key["username"], key["secret"]), "GET", "/auth/identity") for key in keys]
     assert [response.status_code for response in responses] == [401, 200, 200]
@@ -115,7 +182,7 @@ async def test_a_name_that_comes_back_revives_nothing(team: Team, gitops: Creden
     await team.run("root", "user update bob --enable")
 
     assert await abilities(node, bob) == ["push", "delete", "grant"]
-    assert await abilities(node, gitops) == ["push"]
+    assert await abilities(node, gitops) == (["push"] if comeback == "create" else [])
     for sender in (session, ("bob", refresh_token), ("bob", token["secret"])):
         assert await abilities(node, sender) == []
 
@@ -246,3 +313,11 @@ async def test_an_old_login_gets_advice_and_a_key_renews_itself(
         refused = await browser.submit(path, button, name="c")
         assert (refused.status_code, "needs a recent login" in refused.text) == (403, True)
     assert [robot["name"] for robot in await team.json("carol", "robot list")] == ["b", "gitops"]
+
+
+@pytest.mark.parametrize(
+    ("spec", "remedy"), [({"disabled": True}, "enable it"), ({"expires": "2020-01-01"}, "extend it")]
+)
+async def test_a_robot_that_cannot_log_in_gets_no_key(team: Team, spec: Json, remedy: str) -> None:
+    await team.node.admin.apply(document("Robot", "old", spec))
+    assert remedy in await team.run("root", "robot rotate old", code=1)

@@ -140,7 +140,7 @@ async def test_another_project_cannot_delay_the_deletion(secured: SecuredNode, m
     await change_binding()
     before_each_deletion(monkeypatch, change_binding)
     result = (await secured.admin.client.delete("/resources/Robot/ci?project=team")).json()
-    assert "still name what was deleted" in result["warnings"][0]
+    assert "that should have ended remain" in result["warnings"][0]
     assert await secured.admin.items("/resources/Robot") == []
     assert list(await subjects_by_binding(secured)) == ["hostile"]
 

@@ -72,7 +72,7 @@ async def test_members_from_files_are_changed_and_deny_rules_stay(team: Team) ->
 
     assert "can undo this" in await team.run("carol", "project add-member pay bob --role reader")
     await team.run("bob", "auth can-i push pay/app", code=1)
-    await team.run("bob", "auth can-i push pay/sandbox")
+    await team.run("bob", "auth can-i push pay/sandbox", code=1)
 
     await team.run("carol", "project remove-member pay bob")
     assert await roles(team) == [("user:bob", "reader"), ("user:carol", "maintainer"), ("user:root", "writer")]

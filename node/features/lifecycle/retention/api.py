@@ -19,6 +19,7 @@ from consensus.state.read import events
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, Action
 from node.errors import Conflict, NotFound
+from node.features.content.history.rollback import require_restorable
 from node.features.lifecycle.retention import queries, runs
 from node.features.lifecycle.retention.planner import (
     BATCH_STEPS,
@@ -209,8 +210,8 @@ async def list_retention_runs(services: Services, request: ProjectRequest) -> Pa
 async def undo_retention_run(services: Services, request: UndoRequest) -> UndoResult:
     """Restore what a run removed from the repositories in which the caller may pull, push and delete.
 
-    Manifests can be restored within the rollback window. A tag that exists again is left alone. Quotas do not
-    apply. If a tag rule refuses a batch, the earlier batches stay restored, and the request can be repeated.
+    Manifests can be restored within the rollback window. A tag that exists again is left alone. If a tag rule
+    or twice a quota refuses a batch, the earlier batches stay restored, and the request can be repeated.
     """
     first_cursor = await services.read(events.latest_cursor) + 1
     is_wanted = partial(_is_wanted, services, request.repositories, ROLLBACK_ACTIONS)
@@ -246,6 +247,7 @@ async def undo_removals(services: Services, repository: RepositoryName, steps: l
     """Authorize additions to a repository, and undo removals from it in batches."""
     requester = services.requester(Purpose.ROLLBACK)
     await services.registry.checks.authorize_add(requester, Addition(repository))
+    await require_restorable(services, repository, {step.digest for step in steps if step.tag})
 
     batches = [tuple(steps[start : start + BATCH_STEPS]) for start in range(0, len(steps), BATCH_STEPS)]
     while batches:

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from consensus.model.names import Digest
 from consensus.model.rules import Version, parse_version
 from consensus.model.tag_order import Rank, TagAge, natural_key, rank_tags
+from node.cluster.former_members import RecordGap
 from node.features.lifecycle.retention.graph import ImageGraph, Item
 from node.features.lifecycle.retention.kinds import RetentionPolicy, cluster_wide
 from node.features.lifecycle.retention.queries import StoredManifest, StoredTag
@@ -41,6 +42,7 @@ class Circumstances:
         protecting_rule: Returns the name of a tag rule that forbids the deletion of a tag, or "".
         deleted_ms: Returns the time at which a restorable manifest was deleted from the repository, or None.
         is_stored: Returns whether any repository has a manifest.
+        gap: The last member that was removed without its pulls.
     """
 
     policies: Mapping[str, RetentionPolicy]
@@ -55,6 +57,7 @@ class Circumstances:
     protecting_rule: Callable[[str], str]
     deleted_ms: Callable[[bytes], int | None]
     is_stored: Callable[[bytes], bool]
+    gap: RecordGap | None = None
 
 
 class Decisions:
@@ -336,6 +339,9 @@ class Decisions:
         tracked_since_ms = self._given.tracked_since_ms
         if manifest.time_ms < tracked_since_ms and self._is_within(tracked_since_ms, pull_seconds):
             return f"pulls are unknown before a restore {self._ago(tracked_since_ms)}"
+        gap = self._given.gap
+        if gap and manifest.time_ms < gap.until_ms and self._is_within(gap.until_ms, pull_seconds):
+            return f"the pulls of {gap.member} are unknown, which was removed {self._ago(gap.until_ms)}"
         if self._given.unknown_regions:
             return f"waiting for the pulls of region {', '.join(self._given.unknown_regions)}"
         return ""
@@ -395,10 +401,10 @@ def _semantic_versions(tags: Sequence[TagAge]) -> dict[str, Version]:
 def _version_rule(policy: RetentionPolicy, versions: Sequence[Version]) -> Callable[[Version], bool]:
     """Return the test of whether the policy keeps a version.
 
-    Only releases are ranked, so that a pre-release cannot displace one. A version with a suffix is kept with its
+    Only releases are ranked, so that a pre-release cannot displace one. A pre-release is kept with its
     release, or while its major version has no release that is at least as high.
     """
-    releases = {version for version in versions if not version.suffix}
+    releases = {version for version in versions if not version.pre_release}
     kept = releases
     for depth, count in enumerate((policy.keep_majors, policy.keep_minors, policy.keep_patches)):
         kept = _highest_releases(kept, depth, count)
@@ -408,7 +414,7 @@ def _version_rule(policy: RetentionPolicy, versions: Sequence[Version]) -> Calla
     lowest_major = min(kept).major if is_limited else 0
 
     def is_kept(version: Version) -> bool:
-        release = version._replace(suffix="")
+        release = version._replace(pre_release="")
         is_ahead = version.major not in highest_by_major or release > highest_by_major[version.major]
         return release in kept or (is_ahead and version.major >= lowest_major)
 

@@ -182,6 +182,7 @@ def circumstances_of(
         protecting_rule=protecting_rule,
         deleted_ms=partial(queries.deleted_ms, txn, repository),
         is_stored=partial(queries.is_in_any_repository, txn),
+        gap=timeline.last_gap,
     )
 
 

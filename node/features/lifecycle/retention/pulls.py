@@ -11,6 +11,7 @@ import asyncio
 import statistics
 from collections import defaultdict
 from functools import partial
+from itertools import batched
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName
@@ -115,6 +116,22 @@ async def log_pulls(context: ControllerContext) -> None:
             await with_file(data_dir, partial(queries.forget_pulls, pulls=pulls))
             after = pulls[-1].key
         await with_file(data_dir, forget_old_pulls)
+
+
+async def log_pulls_of(context: ControllerContext, member: str) -> bool:
+    """Record all pulls that a leaving member has not moved to the log, and return whether it has reported them."""
+    query = PullQuery()
+    while True:
+        (reply,) = await context.cluster.call_each([member], pending_pulls, query)
+        if isinstance(reply, UnreachableMember) or reply.pulls is None:
+            return False
+
+        pulls = [LastPull(RepositoryName(name), Digest.parse(digest), time_ms) for name, digest, time_ms in reply.pulls]
+        for batch in batched(pulls, BATCH_SIZE, strict=False):
+            await context.propose_or_raise(RecordPulls(batch))
+        if len(pulls) < PAGE_SIZE:
+            return True
+        query = PullQuery(reply.pulls[-1].key)
 
 
 def _with_renames(first_ms: dict[PendingPull, int], txn: ReadTxn) -> list[LastPull]:

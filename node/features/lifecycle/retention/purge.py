@@ -6,7 +6,6 @@ collector of such a member deletes them when it sees the event `blob.purged`.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Container
 from functools import partial
 from graphlib import TopologicalSorter
@@ -23,19 +22,18 @@ from consensus.state.read.resources import list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system.tasks import run_all
 from node.access import ALL_REPOSITORIES, Action
-from node.cluster.client import UnreachableMember
 from node.errors import Conflict, NotFound, Problem
 from node.features.lifecycle.retention import queries
 from node.features.lifecycle.retention.graph import ImageGraph, Item
 from node.features.lifecycle.retention.planner import BATCH_STEPS
-from node.features.placement.gc.erasure import MemberPurge, call_member, purge_blobs
+from node.features.placement.gc.erasure import erase_everywhere
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
 from node.metadata.outcomes import propose_or_raise
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
-from node.schemas.replication import MAX_DIGESTS, DigestsRequest, DigestText
+from node.schemas.replication import DigestText
 
 MAX_ATTEMPTS = 3
 MAX_SHARED_BLOBS = 100
@@ -141,7 +139,7 @@ async def purge_digest(services: Services, request: PurgeRequest) -> PurgeResult
     blobs = {request.digest, *map(str, earlier)}
     for content in contents:
         blobs.update(content.blobs)
-    replies = await _erase_everywhere(services, sorted(blobs))
+    replies = await erase_everywhere(services, sorted(blobs))
 
     pending = {reply.member: PendingPurge(reply.member, reply.problem) for reply in replies if reply.problem}
     if not (purges or pending or any(reply.erased_blobs for reply in replies)):
@@ -164,21 +162,6 @@ def _may_have_left_bytes(digest: Digest, txn: ReadTxn) -> bool:
     """Return whether an earlier deletion or purge of the digest may still have bytes in a store."""
     unlinked, _ = unlinked_and_unknown_blobs(txn, [digest])
     return bool(unlinked or blobs_purged_with(txn, digest, limit=1))
-
-
-async def _erase_everywhere(services: Services, blobs: list[str]) -> list[MemberPurge]:
-    """Have all members delete those of the blobs that belong to no repository. A member replies once per batch."""
-    members = [services.this_member.member, *services.cluster.others]
-    results = []
-    for start in range(0, len(blobs), MAX_DIGESTS):
-        request = DigestsRequest(digests=tuple(blobs[start : start + MAX_DIGESTS]))
-        calls = [call_member(services, member, purge_blobs, request) for member in members]
-        for reply in await asyncio.gather(*calls):
-            if isinstance(reply, UnreachableMember):
-                results.append(MemberPurge(reply.member, reply.region, problem=reply.reason))
-            else:
-                results.append(reply)
-    return results
 
 
 async def _remove_from_repositories(services: Services, request: PurgeRequest, purges: list[_Purge]) -> None:

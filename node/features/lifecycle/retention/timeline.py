@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
+from node.cluster.former_members import RecordGap, record_gaps
 from node.features.lifecycle.retention import queries
 
 
@@ -47,6 +48,11 @@ class Timeline:
 
         index = queries.last_entry_since(self._txn, time_ms)
         return self._next_time_ms(index) if index else self._now_ms
+
+    @cached_property
+    def last_gap(self) -> RecordGap | None:
+        """The last member that was removed without its pulls."""
+        return next(reversed(record_gaps(self._txn)), None)
 
     def _next_time_ms(self, index: int) -> int:
         position = self._position(index)

@@ -95,6 +95,13 @@ async def test_version_rules_rank_releases_and_spare_other_tags(repo: Repo, rule
     assert {*versions} - {*await repo.tags()} == {*removed.split()}
 
 
+async def test_version_with_build_metadata_is_a_release(repo: Repo) -> None:
+    await repo.images("1.3.0", "1.3.1-rc.1_b5", "1.4.0_up1", "1.4.0_up2", "1.5.0")
+    await repo.api.apply(policy(keep_minors=2))
+    await repo.run()
+    assert [*await repo.tags()] == ["1.4.0_up1", "1.4.0_up2", "1.5.0"]
+
+
 async def test_ages_count_from_the_last_change(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
     replaced, _, by_digest = await repo.images("latest", "old", "")
     await repo.api.apply(policy(keep_younger_than="1000s", remove_untagged_after="1000s"))

@@ -14,8 +14,9 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.state.commands.images import LastPull, RecordPulls
 from consensus.state.commands.usage import DAY_MS, RecordUsage, UsageCount, UsageKind
 from consensus.system import clock, sqlite
+from node.cluster.former_members import RecordGap
 from node.features.identity.pulls.file import RC2_PULLS_FILE
-from node.features.lifecycle.retention import pulls
+from node.features.lifecycle.retention import pulls, timeline
 from node.features.lifecycle.retention.decisions import CANARY_TYPE
 from node.replicator.incoming import USAGE_FILE
 from tests.support.access import advance_wall_clock
@@ -188,3 +189,18 @@ async def test_pull_counts_follow_a_rename(
     await repo.api.node.proposer.propose(RecordUsage("file", 1, "", "", "", since_ms=0, until_ms=0, counts=counts))
     reply = await repo.api.get(f"/pull-counts/{target}", digests=digest)
     assert reply["images"][digest]["pulls"] == expected
+
+
+async def test_rules_wait_for_a_full_period_after_a_member_was_lost(
+    repo: Repo, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await repo.image("old")
+    await repo.api.apply(policy(keep_pulled_within="1000s"))
+    advance_wall_clock(monkeypatch, 5000)
+    gap = RecordGap("ap-1", clock.wall_ms())
+    monkeypatch.setattr(timeline, "record_gaps", lambda _: [gap])
+
+    advance_wall_clock(monkeypatch, 900)
+    assert (await repo.decisions())["old"].startswith("keep: the pulls of ap-1 are unknown")
+    advance_wall_clock(monkeypatch, 200)
+    assert (await repo.decisions())["old"].startswith("remove")

@@ -39,6 +39,10 @@ class UpstreamAccess:
         """
         return None
 
+    def may_have_prefix(self, repository: RepositoryName, host: str) -> bool:
+        """Return whether the name, as it is, can be that of a cached repository of the host."""
+        return False
+
     def official_image(self, repository: RepositoryName) -> RepositoryName:
         """Return `hub/library/alpine` for an unused name `hub/alpine` that caches Docker Hub. Keep any other."""
         return repository

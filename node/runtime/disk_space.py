@@ -25,8 +25,8 @@ WATCH_SECONDS = 0.1
 class SpaceLimit(Enum):
     """The free space below which something changes, as a multiple of `storage.min_free_bytes`."""
 
-    EVICTION = 2.5  # Cached blobs are evicted.
-    CACHING = 2.0  # Blobs that clients pull from other regions are no longer stored.
+    EVICTION = 2.5  # Cached blobs and the images of upstreams are evicted.
+    CACHING = 2.0  # Blobs that clients pull from other regions or upstreams are no longer stored.
     WARNING = 1.5  # The disk check warns.
     UPLOADS = 1.0  # Uploads and copies are refused, and the audit files stop growing.
     GROWTH = 0.5  # Commands that add to the state are refused, and scans stop.

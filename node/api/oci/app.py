@@ -28,9 +28,9 @@ from node.api.oci.mirrors import authorize_mirror
 from node.api.oci.routes import RouteMatch
 from node.api.oci.upload_proxy import UploadProxy
 from node.api.oci.uploads import mount_source, with_absolute_location
-from node.api.oci.upstreams import locate_repository, may_be_pushing
+from node.api.oci.upstreams import locate_repository, may_be_pushing, may_have_had_prefix
 from node.config.schema import Config
-from node.errors import ClientsRefused, StateUnconfirmed
+from node.errors import BlobUnknown, ClientsRefused, ManifestUnknown, RepositoryUnknown, StateUnconfirmed
 from node.http.errors import CLIENT_CLOSED_REQUEST, ClientClosedRequest, MethodNotAllowed, RouteUnknown
 from node.http.request import FORWARDED, Observer, Receive, Request, Scope, Send, public_url
 from node.http.response import Response, send_response, with_cache_control
@@ -208,6 +208,8 @@ def _redirect_to_canonical_path(match: Matcher, request: Request) -> Response | 
     """Redirect a path such as `//v2/a/tags/list/`. Serving it directly would bypass a proxy's rules for paths."""
     try:
         path = routes.canonical_path(request.path)
+        if request.method in ("GET", "HEAD"):
+            path = routes.without_mirror_path(path)
         match(path)
     except RouteUnknown, InvalidName:
         return None
@@ -244,13 +246,24 @@ async def _dispatch(context: Context, match: RouteMatch, request: Request, refer
         is_mirror = await authorize_mirror(context, request)
         caller = request.caller
         current_actor.set(Actor(caller.name, request.address, is_mirror, share=request.share, key=caller.key))
+
+    async def handle() -> Response:
+        try:
+            return await endpoint.handle(context, request, *arguments)
+        except RepositoryUnknown, ManifestUnknown, BlobUnknown:
+            if not (match.repository and may_have_had_prefix(context, request, match.repository)):
+                raise
+        request.repository = match.repository.value
+        await access.authorize(context.access.authenticator, request, Action.PULL, reference, is_repeat=True)
+        return await endpoint.handle(context, request, *match.arguments)
+
     if not _uses_pull_queue(request, match.route):
-        return await endpoint.handle(context, request, *arguments)
+        return await handle()
 
     async with context.pull_queue.turn(request) as has_waited:
         if has_waited:  # The caller may have lost its access meanwhile.
             await access.authorize(context.access.authenticator, request, Action.PULL, reference, is_repeat=True)
-        return await endpoint.handle(context, request, *arguments)
+        return await handle()
 
 
 def _uses_pull_queue(request: Request, route: routes.Route) -> bool:

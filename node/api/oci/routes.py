@@ -156,6 +156,14 @@ def canonical_path(path: bytes) -> bytes:
     return quote("/" + "/".join(segments), safe="/:").encode()
 
 
+def without_mirror_path(path: bytes) -> bytes:
+    """Return `/v2/hub/app/...` for `/hub/v2/app/...`. Docker puts the path of a mirror's URL before `/v2/`."""
+    prefix, separator, rest = (path + b"/").partition(b"/v2/")
+    if not (prefix and separator):
+        return path
+    return b"/v2" + prefix + b"/" + rest.removesuffix(b"/") if rest else b"/v2/"
+
+
 def _find(segments: list[str]) -> tuple[Route | None, list[str], str]:
     match segments:
         case [*name, "manifests", reference]:

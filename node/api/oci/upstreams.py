@@ -57,6 +57,14 @@ async def locate_repository(context: Context, request: Request, repository: Repo
     return await context.registry.default_repository(repository)
 
 
+def may_have_had_prefix(context: Context, request: Request, requested: RepositoryName) -> bool:
+    """Return whether `locate_repository` has added a prefix that containerd's `override_path` may have added too."""
+    host = request.parameter("ns")
+    if not host or request.repository == requested.value:
+        return False
+    return upstreams_for(context, request).may_have_prefix(requested, host)
+
+
 def is_own_host(context: Context, headers: Mapping[bytes, bytes], host: str) -> bool:
     """Return whether a host is the one to which the request was sent, or that of `http.external_url`."""
     external_host = (context.external_url or "").rstrip("/").partition("://")[2]
@@ -117,6 +125,8 @@ def may_use_mirrors(request: Request) -> bool:
 def skips_existing_images(headers: Mapping[bytes, bytes]) -> bool:
     """Return whether the client ends a push when a HEAD request finds the manifest, without checking its blobs.
 
-    crane and the other tools that are built on go-containerregistry do so. They pull with GET.
+    crane and the other tools that are built on go-containerregistry do so. They pull with GET, except for Flux, which
+    polls with HEAD.
     """
-    return b"go-containerregistry" in headers.get(b"user-agent", b"")
+    user_agent = headers.get(b"user-agent", b"")
+    return b"go-containerregistry" in user_agent and not user_agent.startswith(b"flux/")

@@ -365,6 +365,14 @@ def test_namespace_may_have_the_name_of_the_prefix(node: NodeProcess, client: ht
         assert client.get(f"/v2/{name}/manifests/v1", params={"ns": origin.proxy.address}).content == nested.manifest
 
 
+def test_name_of_one_part_is_pulled_with_override_path(node: NodeProcess, client: httpx.Client, origin: Origin) -> None:
+    origin.apply(node)
+    image, mirrored = origin.publish("v1"), {"ns": origin.proxy.address}
+    assert client.get(f"/v2/{origin.cached}/manifests/v1", params=mirrored).content == image.manifest
+    for blob in image.blobs:
+        assert client.get(f"/v2/{origin.cached}/blobs/{digest_of(blob)}", params=mirrored).content == blob
+
+
 def test_tag_of_a_partly_cached_index_can_be_rolled_back(
     node: NodeProcess, client: httpx.Client, origin: Origin
 ) -> None:

@@ -11,19 +11,31 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
+from cachetools import TTLCache
+
 from consensus.errors import InvalidManifest, InvalidName
 from consensus.model import manifest as manifests
-from consensus.model.manifest import MAX_MANIFEST_BYTES, ParsedManifest, parse_manifest
+from consensus.model.manifest import MAX_MANIFEST_BYTES, ParsedManifest, is_opaque, parse_manifest
 from consensus.model.names import Digest, Reference, RepositoryName, Tag, parse_media_type
+from consensus.system import clock
 from node.features.external.client.listing import MAX_LIST_ITEMS, IncompleteList, ListReader
-from node.features.external.client.session import CATALOG_SCOPE, LoginRefused, RegistrySession, RemoteError
+from node.features.external.client.session import (
+    CATALOG_SCOPE,
+    BlockedAtSource,
+    LoginRefused,
+    RegistrySession,
+    RemoteError,
+)
 from node.features.external.client.tag_times import RecordedTag, read_recorded_tags
+from node.schemas.revocations import BLOCKED_HEADER
 
 MAX_RESUMPTIONS = 5  # Of one blob's download.
 MAX_REFERRERS_ERRORS = 3  # After this many responses with status 500 in a row, the referrers API counts as broken.
 
 _NO_REFERRERS_API = (303, 400, 404, 405, 406, 501)
 _BUSY = (429, 503)
+MAX_REASON_CHARACTERS = 500
+RESOLVED_SECONDS = 30.0
 _ACCEPT = {
     "Accept": ", ".join(
         (manifests.OCI_INDEX, manifests.OCI_MANIFEST, manifests.DOCKER_LIST, manifests.DOCKER_MANIFEST, "*/*")
@@ -73,6 +85,10 @@ class RegistryClient:
         self._on_unconfirmed_list = on_unconfirmed_list
         self._answers_head = False  # Whether a HEAD request has found a manifest, so that its 404 can be believed.
         self._referrers_errors = 0
+        # The manifests that `resolve` has had to download. Some registries cannot send them again by digest.
+        self._resolved = TTLCache[tuple[RepositoryName, Reference], RemoteManifest](
+            4 * MAX_MANIFEST_BYTES, RESOLVED_SECONDS, clock.monotonic, lambda manifest: len(manifest.content)
+        )
 
     async def ping(self) -> None:
         """Check that the registry responds, and that it accepts the credentials."""
@@ -97,6 +113,7 @@ class RegistryClient:
         """
         path = f"/v2/{repository}/manifests/{reference}"
         async with self.session.request("HEAD", path, pull_scope(repository), headers=_ACCEPT) as response:
+            _require_not_blocked(response.headers)
             if response.status in _BUSY:
                 await self.session.require(response)
             if response.status == 404 and self._answers_head:
@@ -105,8 +122,11 @@ class RegistryClient:
                 self._answers_head = True
                 if declared := _declared_digest(response.headers):
                     return declared
-        found = await self.manifest(repository, reference)
-        return found.digest if found else None
+        found = await self._download_manifest(repository, reference)
+        if found is None:
+            return None
+        self._resolved[repository, found.digest] = found
+        return found.digest
 
     async def try_head(self, repository: RepositoryName, existing: Digest) -> None:
         """Learn whether the registry answers HEAD, so that `resolve` needs no GET for a tag that does not exist."""
@@ -117,8 +137,12 @@ class RegistryClient:
 
     async def manifest(self, repository: RepositoryName, reference: Reference) -> RemoteManifest | None:
         """Return a verified manifest, or None if it does not exist."""
+        return self._resolved.pop((repository, reference), None) or await self._download_manifest(repository, reference)
+
+    async def _download_manifest(self, repository: RepositoryName, reference: Reference) -> RemoteManifest | None:
         path = f"/v2/{repository}/manifests/{reference}"
         async with self.session.request("GET", path, pull_scope(repository), headers=_ACCEPT) as response:
+            _require_not_blocked(response.headers)
             await self.session.require(response, 200, 404)
             if response.status == 404:
                 return None
@@ -130,6 +154,9 @@ class RegistryClient:
             parsed = parse_manifest(content, parse_media_type(content_type) if content_type else "")
         except (InvalidManifest, InvalidName) as error:
             raise RemoteError(f"sent an invalid manifest: {error}"[:400]) from None
+
+        if expected is None and is_opaque(parsed.facts.media_type):  # Such as the page of a proxy during maintenance.
+            raise RemoteError(f"sent a document of the type {parsed.facts.media_type} instead of a manifest")
 
         algorithm = expected.algorithm if expected else "sha256"
         digest = Digest(algorithm, hashlib.new(algorithm, content).hexdigest())
@@ -191,13 +218,19 @@ class RegistryClient:
 
     async def recorded_tags(self, repository: RepositoryName) -> list[RecordedTag]:
         """Return the tags with their times if the registry is Meridian. Other registries have none."""
+        with suppress(RemoteError):  # Another product may respond to that request in any way.
+            await self.is_meridian(repository)
+        return await read_recorded_tags(self.session, repository) if self._is_meridian else []
+
+    async def is_meridian(self, repository: RepositoryName) -> bool:
+        """Return whether the registry is a Meridian. Only the first call that succeeds sends a request."""
         if self._is_meridian is None:
-            with suppress(RemoteError):  # Another product may respond to this path in any way.
-                async with self.session.request("GET", "/healthz?scope=local", pull_scope(repository)) as response:
-                    self._is_meridian = "Meridian-Region" in response.headers
-        if not self._is_meridian:
-            return []
-        return await read_recorded_tags(self.session, repository)
+            async with self.session.request("GET", "/healthz?scope=local", pull_scope(repository)) as response:
+                is_meridian = "Meridian-Region" in response.headers
+                if response.status in _BUSY and not is_meridian:  # This may be its load balancer.
+                    await self.session.require(response)
+                self._is_meridian = is_meridian
+        return self._is_meridian
 
     async def repositories(self) -> list[RepositoryName]:
         """Return all valid names in the catalog. Many registries have none, or show it only to administrators."""
@@ -292,3 +325,9 @@ def _declared_digest(headers: Mapping[str, str]) -> Digest | None:
     with suppress(InvalidName):
         return Digest.parse(headers.get("Docker-Content-Digest", ""))
     return None
+
+
+def _require_not_blocked(headers: Mapping[str, str]) -> None:
+    if reason := headers.get(BLOCKED_HEADER):
+        printable = "".join(filter(str.isprintable, reason[:MAX_REASON_CHARACTERS]))
+        raise BlockedAtSource(f"refuses it: {printable}", 403)

@@ -78,6 +78,10 @@ class RemoteError(Exception):
         return self.status == 429 or (self.status == 503 and self.retry_seconds > 0)
 
 
+class BlockedAtSource(RemoteError):
+    """A registry that is a Meridian refuses a manifest because of `meridian image block`."""
+
+
 class ResponseTooLarge(RemoteError):
     """A response exceeds the size that the caller accepts."""
 

@@ -16,10 +16,12 @@ from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.state.read.view import ManifestView, ReadTxn
 from consensus.system import clock
 from consensus.system.hold import HOLD_SECONDS, remaining_hold
+from consensus.version import CACHED_BLOCKS_VERSION
 from node.cluster.calls import peer_call
-from node.errors import ManifestUnknown, UpstreamNotFound, UpstreamUnavailable
+from node.errors import ManifestUnknown, UpstreamNotFound, UpstreamRefused, UpstreamUnavailable
 from node.features.external.upstreams.batches import MemberCalls
 from node.features.external.upstreams.calls import CallKey, JobCalls, StillFetching
+from node.features.external.upstreams.direct import DirectReader, RouteClients
 from node.features.external.upstreams.jobs import UpstreamJobs, call_jobs, call_jobs_in_batch
 from node.features.external.upstreams.kinds import UpstreamRoute, route_of, routes_without_url, upstream_routes
 from node.features.external.upstreams.messages import (
@@ -32,7 +34,9 @@ from node.features.external.upstreams.messages import (
     JobRequest,
     JobType,
 )
+from node.features.external.upstreams.space import CacheSpace, NoRoom
 from node.features.external.upstreams.unstored import UnstoredBlobs, size_of
+from node.features.external.upstreams.upkeep import running_upkeep
 from node.features.security.admission.kinds import admission_policies
 from node.management.hooks import GatewayHooks, HookContext
 from node.management.services import Services
@@ -49,6 +53,7 @@ REVALIDATE_SECONDS = 2.0  # How long a pull waits for the upstream if it can be 
 RETRY_SECONDS = 5.0  # How long such pulls then do not ask again.
 MOVE_SECONDS = 15.0  # How long a pull of a tag that has moved waits for the new image to be stored.
 MAX_COPIED_ENTRIES = 64  # The entries of an index that one request fetches in order to copy it.
+OTHER_PRODUCT_SECONDS = 3600.0  # How long an upstream that is not a Meridian is not asked about blocks.
 MAX_FRESH = 20_000
 
 
@@ -57,6 +62,7 @@ class _ManifestState(NamedTuple):
     follows_upstream: bool
     has_policy: bool
     is_admission_enforced: bool
+    needs_verdict: bool  # The digests of the manifest do not show whether an enforced policy refuses it.
     blocked_digests: list[str]
 
     def may_block(self, early: EarlyContent) -> bool:
@@ -76,6 +82,8 @@ class UpstreamCache(UpstreamAccess):
             context.services, jobs, self._connect, lambda key, reply: self._remember(key, reply.fresh_seconds)
         )
         self._unstored = UnstoredBlobs(context, self._calls)
+        self._skips_blocks_until: dict[str, float] = {}  # By the URL of the upstream.
+        self.clients = RouteClients(context.services)
 
     @property
     def _services(self) -> Services:
@@ -89,6 +97,13 @@ class UpstreamCache(UpstreamAccess):
     def for_host(self, repository: RepositoryName, host: str, reference: Reference | None) -> RepositoryName | None:
         """See `UpstreamAccess.for_host`."""
         return self._state.read_blocking(partial(_for_host, repository, host, reference))
+
+    def may_have_prefix(self, repository: RepositoryName, host: str) -> bool:
+        """See `UpstreamAccess.may_have_prefix`."""
+        route = self._route(repository)
+        if route is None or route.is_docker_hub or host not in route.hosts:  # Docker Hub has no names of one part.
+            return False
+        return self._state.read_blocking(lambda txn: route.may_answer_for(txn, repository))
 
     def official_image(self, repository: RepositoryName) -> RepositoryName:
         """See `UpstreamAccess.official_image`."""
@@ -115,13 +130,18 @@ class UpstreamCache(UpstreamAccess):
 
     def fresh_until(self, txn: ReadTxn, repository: RepositoryName, reference: Reference) -> int | None:
         """See `UpstreamAccess.fresh_until`."""
-        if not isinstance(reference, Tag):
+        route = route_of(txn, repository) if upstream_routes(txn) else None
+        if route is None:
             return None
-        route = route_of(txn, repository)
-        if route is None or not route.follows(txn, repository, reference):
+        if isinstance(reference, Tag):
+            if not route.follows(txn, repository, reference):
+                return None
+            deadline = self._fresh_until.get(_key(route, "manifest", repository, reference))
+        elif txn.cluster_version >= CACHED_BLOCKS_VERSION:
+            checked_until = self._fresh_until.get(_key(route, "block", repository, reference), 0.0)
+            deadline = max(checked_until, self._skips_blocks_until.get(route.spec.url, 0.0)) or None
+        else:
             return None
-
-        deadline = self._fresh_until.get(_key(route, "manifest", repository, reference))
         return 0 if deadline is None else clock.cluster_ms() + int(1000 * (deadline - clock.monotonic()))
 
     async def manifest(
@@ -140,13 +160,14 @@ class UpstreamCache(UpstreamAccess):
                 follows_upstream=self.fresh_until(txn, repository, reference) is not None,
                 has_policy=bool(policies),
                 is_admission_enforced=any(policy.mode == "enforce" for policy in policies),
+                needs_verdict=any(policy.mode == "enforce" and policy.has_conditions for policy in policies),
                 blocked_digests=[digest for policy in selecting for block in policy.blocks for digest in block.digests],
             )
 
         state = await self._services.read(read_state)
         early = await self._unstored_manifest(route, repository, reference, state, must_be_stored=must_be_stored)
         if early and state.may_block(early):
-            judged = state._replace(has_policy=True, is_admission_enforced=True)
+            judged = state._replace(has_policy=True, is_admission_enforced=True, needs_verdict=True)
             early = await self._unstored_manifest(route, repository, reference, judged, must_be_stored=must_be_stored)
         if early is None:
             return None
@@ -167,13 +188,21 @@ class UpstreamCache(UpstreamAccess):
         key = key._replace(request=replace(key.request, is_lazy=is_lazy))
         may_be_early = not state.is_admission_enforced
         reply = None
-        if not state.is_stored:
-            try:
+        may_skip_storing = not (is_lazy or must_be_stored or state.needs_verdict)
+        try:
+            if not state.is_stored:
                 reply = await self._calls.fetch(route, key, remaining_hold(), accepts_early=may_be_early)
-            except UpstreamNotFound:
-                raise ManifestUnknown(repository, reference) from None
-        elif state.follows_upstream:
-            reply = await self._refresh(route, key, may_be_early=may_be_early)
+            elif state.follows_upstream and isinstance(reference, Digest):
+                await self._require_not_blocked(route, _key(route, "block", repository, reference))
+            elif state.follows_upstream:
+                reply = await self._refresh(route, key, may_be_early=may_be_early, raises_no_room=may_skip_storing)
+        except UpstreamNotFound:
+            raise ManifestUnknown(repository, reference) from None
+        except NoRoom:
+            if not may_skip_storing:
+                raise
+            unjudged = state._replace(has_policy=False, is_admission_enforced=False)
+            return await self._unstored_manifest(route, repository, reference, unjudged, must_be_stored=False)
         return reply.early if reply else None
 
     async def store_whole(self, repository: RepositoryName, reference: Reference) -> None:
@@ -222,6 +251,12 @@ class UpstreamCache(UpstreamAccess):
             reply = await self._calls.fetch(route, first_call, remaining_hold(), accepts_early=not must_be_stored)
         except UpstreamNotFound:
             return None
+        except NoRoom as error:
+            if must_be_stored or not self.clients.may_connect(route):
+                raise
+            return UnstoredBlob(
+                error.size_bytes, partial(self._open_direct, route, repository, digest, error.size_bytes)
+            )
         except StillFetching as error:
             if must_be_stored or error.reply is None or not size_of(error.reply):
                 raise
@@ -229,6 +264,14 @@ class UpstreamCache(UpstreamAccess):
         if reply.is_done:
             return None
         return UnstoredBlob(size_of(reply), partial(self._unstored.open, key.request, reply))
+
+    async def _open_direct(  # noqa: PLR0917
+        self, route: UpstreamRoute, repository: RepositoryName, digest: Digest, size_bytes: int, start: int, stop: int
+    ) -> DirectReader:
+        remote = route.remote_name(repository)
+        assert remote, "the route selects the repository"
+        client = await self.clients.of(route)
+        return DirectReader(client, remote, digest, size_bytes, is_whole=stop - start == size_bytes)
 
     async def tags(self, repository: RepositoryName, after: str | None, limit: int, *, is_optional: bool) -> list[str]:
         """See `UpstreamAccess.tags`."""
@@ -262,6 +305,7 @@ class UpstreamCache(UpstreamAccess):
         """Cancel the calls in progress."""
         await self._calls.close()
         await self.jobs.close()
+        await self.clients.close()
 
     def _connect(self, member: str) -> MemberCalls:
         call = self._services.cluster.call
@@ -272,7 +316,9 @@ class UpstreamCache(UpstreamAccess):
             return None
         return self._state.read_blocking(lambda txn: route_of(txn, repository))
 
-    async def _refresh(self, route: UpstreamRoute, key: CallKey, *, may_be_early: bool) -> JobReply | None:
+    async def _refresh(
+        self, route: UpstreamRoute, key: CallKey, *, may_be_early: bool, raises_no_room: bool = False
+    ) -> JobReply | None:
         """Repeat a job if its result has expired. Return None if it is fresh, or if the job fails or takes too long.
 
         If a tag has moved, its new image is served early only after its download has had time to fail.
@@ -290,13 +336,31 @@ class UpstreamCache(UpstreamAccess):
                 if may_be_early:
                     return reply
                 raise
-        except UpstreamUnavailable:
+        except UpstreamUnavailable as error:
+            if raises_no_room and isinstance(error, NoRoom):
+                raise
             self._remember(key, RETRY_SECONDS)
             return None
 
+    async def _require_not_blocked(self, route: UpstreamRoute, key: CallKey) -> None:
+        """Raise ImageRefused if an upstream that is a Meridian has blocked a stored manifest. Ask once for each TTL."""
+        skipped_until = self._skips_blocks_until.get(route.spec.url, 0)
+        if clock.monotonic() < max(skipped_until, self._fresh_until.get(key, 0)) or is_stale_request():
+            return
+
+        try:
+            reply = await self._calls.fetch(route, key, REVALIDATE_SECONDS, accepts_early=False)
+        except UpstreamRefused:
+            self._remember(key, route.spec.tag_ttl_seconds)
+        except UpstreamUnavailable:
+            self._skips_blocks_until[route.spec.url] = clock.monotonic() + RETRY_SECONDS
+        else:
+            if reply.has_no_blocks:
+                self._skips_blocks_until[route.spec.url] = clock.monotonic() + OTHER_PRODUCT_SECONDS
+
     def _remember(self, key: CallKey, seconds: float) -> None:
         self._fresh_until.pop(key.subject, None)
-        if seconds and key.request.type in ("manifest", "attachments"):
+        if seconds and key.request.type in ("manifest", "attachments", "block"):
             self._fresh_until[key.subject] = clock.monotonic() + seconds
 
 
@@ -323,10 +387,14 @@ def _answering(
         if host not in route.hosts:
             continue
 
-        # With containerd's `override_path`, the name has the prefix already. `docker/dockerfile` does not.
+        # With containerd's `override_path`, the name has the prefix already. `k8s/pause` may have it, and `quay/clair`
+        # may not. Such a name is taken to lack it, unless only the other repository exists.
         remote_name = route.remote_name(repository)
-        has_prefix = remote_name is not None and "/" in remote_name.value
-        name = repository if has_prefix else route.cached_name(repository)
+        name = route.cached_name(repository)
+        if remote_name and "/" in remote_name.value:
+            name = repository
+        elif remote_name and not route.is_docker_hub and txn.has_repository(repository):
+            name = name if name and txn.has_repository(name) else repository
         if name and route.may_answer_for(txn, name):
             yield route, name
 
@@ -377,9 +445,14 @@ def gateway_hooks(context: HookContext) -> GatewayHooks:
 
     async def start() -> None:
         if context.launch.number == 0:
-            jobs = UpstreamJobs(context.services())
+            space = CacheSpace(context.services())
+            jobs = UpstreamJobs(context.services(), space)
             context.stack.push_async_callback(jobs.close)
+            await jobs.restore_held()
             await context.stack.enter_async_context(serve_calls(jobs, socket))
-        context.stack.push_async_callback(cache.close)
+            context.stack.push_async_callback(cache.close)
+            await context.stack.enter_async_context(running_upkeep(context, cache.clients, space))
+        else:
+            context.stack.push_async_callback(cache.close)
 
     return GatewayHooks(upstreams=cache, on_start=start)

@@ -1,15 +1,17 @@
-"""The manifests that clients have read, and that wait in memory until a client asks for one of their layers."""
+"""The manifests that clients have read, and that wait until a client asks for one of their layers."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
+from functools import partial
 
 from cachetools import FIFOCache
 
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.system import clock
 from node.features.external.client.client import RemoteManifest
+from node.features.external.upstreams.held_files import HeldFiles, Source
 
 MAX_HELD_BYTES = 16 * 1024 * 1024  # Per upstream. A manifest counts once for its digest, and once for each tag.
 
@@ -30,8 +32,9 @@ class HeldManifest:
 class _IndexedCache(FIFOCache[tuple[RepositoryName, Reference], HeldManifest]):
     """A cache that also lists the references of each repository, so that a request never scans the others."""
 
-    def __init__(self) -> None:
+    def __init__(self, forget: Callable[[RepositoryName, Reference], None]) -> None:
         super().__init__(MAX_HELD_BYTES, _size)
+        self._forget = forget
         self.references: dict[RepositoryName, dict[Reference, None]] = {}
 
     def __setitem__(self, key: tuple[RepositoryName, Reference], held: HeldManifest) -> None:
@@ -42,6 +45,7 @@ class _IndexedCache(FIFOCache[tuple[RepositoryName, Reference], HeldManifest]):
     def __delitem__(self, key: tuple[RepositoryName, Reference]) -> None:
         super().__delitem__(key)
         repository, reference = key
+        self._forget(repository, reference)
         del self.references[repository][reference]
         if not self.references[repository]:
             del self.references[repository]
@@ -50,8 +54,9 @@ class _IndexedCache(FIFOCache[tuple[RepositoryName, Reference], HeldManifest]):
 class HeldManifests:
     """The held manifests of one upstream. Those that were fetched longest ago are forgotten first."""
 
-    def __init__(self) -> None:
-        self._held = _IndexedCache()
+    def __init__(self, files: HeldFiles, source: Source) -> None:
+        self._held = _IndexedCache(partial(files.forget, source))
+        self._save = partial(files.save, source)
 
     def get(self, repository: RepositoryName, reference: Reference) -> HeldManifest | None:
         """Return the manifest that is held under a tag or digest."""
@@ -59,10 +64,18 @@ class HeldManifests:
 
     def add(self, repository: RepositoryName, manifest: RemoteManifest, tag: Tag | None) -> None:
         """Hold a manifest under its digest and the tag."""
-        held = self.get(repository, manifest.digest) or HeldManifest(manifest)
-        self._held[repository, manifest.digest] = held
-        if tag:
-            self._held[repository, tag] = held
+        for reference in (manifest.digest, tag) if tag else (manifest.digest,):
+            self.restore(repository, reference, manifest)
+            self._save(repository, reference, manifest)
+
+    def restore(self, repository: RepositoryName, reference: Reference, manifest: RemoteManifest) -> None:
+        """Hold a manifest under one tag or digest, without saving it."""
+        self._held[repository, reference] = self.get(repository, manifest.digest) or HeldManifest(manifest)
+
+    def clear(self) -> None:
+        """Forget all manifests."""
+        for key in list(self._held):
+            del self._held[key]
 
     def remove(self, repository: RepositoryName, reference: Reference) -> None:
         """Forget a tag or digest, if it is held."""

@@ -1,7 +1,7 @@
 """Copying the manifests of one upstream into the registry.
 
 A manifest enters as in a push, after its blobs, and only an index may lack its platforms. A lazy fetch holds a manifest
-in memory instead of downloading its layers. The image is stored when a client asks for one of them.
+instead of downloading its layers. The image is stored when a client asks for one of them.
 """
 
 from __future__ import annotations
@@ -22,10 +22,11 @@ from consensus.state.read.view import ReadTxn
 from consensus.system.tasks import task_group
 from node.errors import RegistryError, TagConflict
 from node.features.external.client.client import RegistryClient, RemoteManifest
-from node.features.external.client.session import RemoteError
+from node.features.external.client.session import BlockedAtSource, RemoteError
 from node.features.external.upstreams.held import HeldManifest, layers_of
 from node.features.external.upstreams.kinds import ACTOR
 from node.features.external.upstreams.messages import MAX_CONTENT_BYTES, EarlyContent
+from node.features.external.upstreams.space import NoRoom
 from node.features.external.upstreams.transfer import Publish, UpstreamTransfers
 from node.registry.conditions import ANYTHING, Condition
 from node.registry.images.graph import ManifestReader
@@ -94,8 +95,14 @@ class ImageFetch:
         may_hold = self._is_lazy and fits_in_reply and not is_whole
         if may_hold and await self._lacks_unwanted_layers(manifest, old):
             await self._hold(manifest, tag, old)
-        else:
+            return None
+
+        try:
             await self._store(manifest, tag, old, is_whole=is_whole)
+        except NoRoom:
+            if not may_hold:
+                raise
+            self._held.add(self._repository, manifest, tag)
         return None
 
     async def store_held(self, digest: Digest) -> None:
@@ -117,6 +124,8 @@ class ImageFetch:
         try:
             current = await self._client.resolve(self._remote, tag)
         except RemoteError as error:
+            if is_stored and not isinstance(error, BlockedAtSource):
+                self._transfers.failed_tag = (self._remote, tag)
             if is_stored or held is None or not error.is_transient:
                 raise
             return held.manifest.digest
@@ -148,7 +157,8 @@ class ImageFetch:
             images = [manifest, *(child.manifest for child in children if child)]
             configs = [config for image in images for config in image.parsed.facts.blobs[:1]]
             missing = await self._missing(blobs=configs)
-            await _run_all(partial(self._transfers.fetch_blob, self._repository, config) for config in missing)
+            with suppress(NoRoom):
+                await _run_all(partial(self._transfers.fetch_blob, self._repository, config) for config in missing)
         self._held.add(self._repository, manifest, tag)
 
     async def _store(
@@ -206,6 +216,7 @@ class ImageFetch:
     async def _store_references(self, manifest: RemoteManifest, old: RemoteManifest | None, *, is_whole: bool) -> None:
         facts = manifest.parsed.facts
         blobs = await self._missing(blobs=facts.blobs)
+        blobs += await self._transfers.services.registry.find_unreachable(set(facts.blobs) - set(blobs))
         children: Iterable[Digest] = facts.manifests
         if children and not is_whole:
             # A tag must not move to an index whose platforms would fail to pull if the upstream then went down.

@@ -36,9 +36,10 @@ from node.errors import (
     StateUnconfirmed,
     UpstreamUnavailable,
 )
-from node.features.external.client.session import RemoteError
+from node.features.external.client.session import BlockedAtSource, RemoteError
 from node.features.external.upstreams.batches import BatchedPolls
 from node.features.external.upstreams.held import HeldManifest, HeldManifests
+from node.features.external.upstreams.held_files import HeldFiles, Source
 from node.features.external.upstreams.images import ImageFetch, as_early_content
 from node.features.external.upstreams.kinds import ACTOR, UpstreamRoute, upstream_routes
 from node.features.external.upstreams.messages import (
@@ -51,6 +52,8 @@ from node.features.external.upstreams.messages import (
     JobReply,
     JobRequest,
 )
+from node.features.external.upstreams.removal import remove_blocked
+from node.features.external.upstreams.space import CacheSpace, NoRoom
 from node.features.external.upstreams.transfer import UpstreamTransfers, job_share
 from node.health.checks import Check
 from node.health.effects import faults, public_reason
@@ -98,6 +101,7 @@ class _Job:
     content: bytes = b""
     size_bytes: int = 0  # Of a blob, if a manifest states it.
     is_queued: bool = False
+    has_no_blocks: bool = False
     callers: int = 0
     changed: asyncio.Event = field(default_factory=asyncio.Event)  # Replaced after each change.
     task: asyncio.Task[None] = field(init=False)
@@ -145,8 +149,10 @@ class _Job:
 class UpstreamJobs:
     """The server side of `upstream_job`. Call `close` to end all jobs."""
 
-    def __init__(self, services: Services) -> None:
+    def __init__(self, services: Services, space: CacheSpace) -> None:
         self._services = services
+        self._space = space
+        self._held_files = HeldFiles(services.config.data)
         self._running: dict[_Key, _Job] = {}
         self._job_counts = defaultdict[str, Counter[str]](Counter)  # By upstream and share.
         self._lookups = defaultdict[str, FairQueue](lambda: FairQueue(MAX_LOOKUPS))  # By upstream.
@@ -156,8 +162,13 @@ class UpstreamJobs:
         # The jobs that failed because of a blob. A client that already has the manifest may retry only that blob.
         self._incomplete = FIFOCache[tuple[str, str], set[JobRequest]](MAX_REMEMBERED)
         self._transfers: dict[tuple[str, bytes], UpstreamTransfers] = {}
-        self._held: dict[tuple[str, ...], HeldManifests] = {}  # A pull in progress needs them after an edit too.
+        self._held: dict[Source, HeldManifests] = {}  # A pull in progress needs them after an edit too.
         self._batches = BatchedPolls(self._poll)
+
+    async def restore_held(self) -> None:
+        """Hold the manifests again that were held when the node stopped."""
+        for source, repository, reference, manifest in await self._held_files.load():
+            self._held_of(source).restore(repository, reference, manifest)
 
     @ipc_call()
     async def poll(self, request: JobRequest) -> JobReply:
@@ -208,6 +219,7 @@ class UpstreamJobs:
             tags=tuple(job.tags[start : start + TAGS_PER_REPLY]),
             is_queued=job.is_queued,
             size_bytes=job.size_bytes,
+            has_no_blocks=job.has_no_blocks,
         )
 
     async def close(self) -> None:
@@ -217,11 +229,13 @@ class UpstreamJobs:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        await self._close_unused([])
+        for transfers in self._transfers.values():
+            await transfers.close()
+        await self._held_files.close()
 
     def _obstacle_to(self, request: JobRequest) -> str:
         """Return the reason why this member cannot store the content of a new job, or ""."""
-        if request.job or request.type in ("tags", "ping"):
+        if request.job or request.type in ("tags", "ping", "block"):
             return ""
         store_faults = faults(self._services.reported_checks(), [Check.STORE, Check.DISK])
         return public_reason(store_faults[0]) if store_faults else ""
@@ -305,19 +319,30 @@ class UpstreamJobs:
         try:
             has_own_queue = request.type in ("blob", "image")
             async with nullcontext() if has_own_queue else self._lookups[route.name].turn(job.share):
-                job.fresh_until = job.started_at + await self._perform(job, route, request)
+                job.fresh_until = job.started_at + await self._perform_unless_blocked(job, route, request)
         except _BlobFailed as error:
             job.failure = error.failure
             self._incomplete.setdefault((request.repository, error.digest), set()).add(request)
         except _ERRORS as error:
             job.failure = _describe(route, request, error)
-            if job.failure.status != 404:
+            if job.failure.status != 404 and request.type != "block":
                 log.warning("upstream_fetch_failed", extra={"upstream": route.name, "reason": job.failure.message})
         except BaseException:
             job.failure = JobFailure(status=503, message=f"the fetch from {route.name} was interrupted. Retry shortly.")
             raise
         finally:
             job.early = None
+
+    async def _perform_unless_blocked(self, job: _Job, route: UpstreamRoute, request: JobRequest) -> float:
+        try:
+            return await self._perform(job, route, request)
+        except BlockedAtSource:
+            repository = RepositoryName(request.repository)
+            reference = parse_reference(request.reference)
+            self._transfers_of(route).held.remove(repository, reference)
+            with suppress(*_ERRORS):  # The refusal holds without the deletion.
+                await remove_blocked(self._services, repository, reference)
+            raise
 
     async def _perform(self, job: _Job, route: UpstreamRoute, request: JobRequest) -> float:
         """Do the work, and return the number of seconds for which the result is fresh."""
@@ -352,9 +377,10 @@ class UpstreamJobs:
                 for waiting in self._incomplete.pop((request.repository, request.reference), ()):
                     self._find(route, waiting)
                 return 0.0
+            case "block":
+                job.has_no_blocks = not await transfers.check_block(repository, Digest.parse(request.reference))
             case "ping":
-                client = await transfers.client()
-                await client.ping()
+                await transfers.ping()
                 return 0.0
         return ttl_seconds
 
@@ -366,9 +392,15 @@ class UpstreamJobs:
     def _transfers_of(self, route: UpstreamRoute) -> UpstreamTransfers:
         key = (route.name, route.stored)
         if key not in self._transfers:
-            held = self._held.setdefault(_source_of(route), HeldManifests())
-            self._transfers[key] = UpstreamTransfers(self._services, route, self._blob_fetcher(route), held)
+            held = self._held_of(_source_of(route))
+            fetch_blob = self._blob_fetcher(route)
+            self._transfers[key] = UpstreamTransfers(self._services, route, fetch_blob, held, self._space)
         return self._transfers[key]
+
+    def _held_of(self, source: Source) -> HeldManifests:
+        if source not in self._held:
+            self._held[source] = HeldManifests(self._held_files, source)
+        return self._held[source]
 
     def _blob_fetcher(self, route: UpstreamRoute) -> Callable[[RepositoryName, Digest], Awaitable[None]]:
         async def fetch(repository: RepositoryName, digest: Digest) -> None:
@@ -376,6 +408,8 @@ class UpstreamJobs:
             job = self._start(route, request)
             with job.wanted():
                 await asyncio.wait([job.task])
+            if job.failure and job.failure.unstored_bytes:
+                raise job.failure.error()
             if job.failure:  # The manifest exists, so a missing blob is a fault of the upstream.
                 status = 503 if job.failure.status == 404 else job.failure.status
                 raise _BlobFailed(str(digest), replace(job.failure, status=status))
@@ -403,7 +437,7 @@ class UpstreamJobs:
         running_routes = [job.route for job in self._running.values()]
         used = {(route.name, route.stored) for route in (*routes, *running_routes)}
         for source in self._held.keys() - set(map(_source_of, (*routes, *running_routes))):
-            del self._held[source]
+            self._held.pop(source).clear()
 
         unused = [self._transfers.pop(key) for key in self._transfers.keys() - used]
         for transfers in unused:
@@ -471,8 +505,7 @@ def _key(route: UpstreamRoute, request: JobRequest) -> _Key:
     return _Key(route.name, stored_spec, *subject, request.is_lazy, request.byte_range)
 
 
-def _source_of(route: UpstreamRoute) -> tuple[str, ...]:
-    """Return the parts of an upstream that decide which content a repository gets."""
+def _source_of(route: UpstreamRoute) -> Source:
     return route.name, route.spec.url, route.spec.prefix
 
 
@@ -517,4 +550,10 @@ def _describe(route: UpstreamRoute, request: JobRequest, error: Exception) -> Jo
         separator = "@" if ":" in request.reference else ":"
         name += separator + request.reference
     message = f"cannot fetch {name}: {reason}" if name else reason
-    return JobFailure(status=status, message=message, retry_seconds=retry_seconds)
+    return JobFailure(
+        status=status,
+        message=message,
+        retry_seconds=retry_seconds,
+        is_block=isinstance(error, BlockedAtSource),
+        unstored_bytes=error.size_bytes if isinstance(error, NoRoom) else 0,
+    )

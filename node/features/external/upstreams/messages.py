@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Literal
 
-from node.errors import UpstreamNotFound, UpstreamRateLimited, UpstreamRefused, UpstreamUnavailable
+from node.errors import ImageRefused, UpstreamNotFound, UpstreamRateLimited, UpstreamRefused, UpstreamUnavailable
+from node.features.external.upstreams.space import NoRoom
 from node.schemas.base import Schema
 
 POLL_SECONDS = 2.0  # A call returns after this time at the latest, so that callers notice a failed member.
@@ -13,7 +14,8 @@ TAGS_PER_REPLY = 1000
 MAX_CONTENT_BYTES = 128 * 1024  # Of a manifest or a range in one reply. A larger manifest is served once it is stored.
 MAX_RANGE_BYTES = 8 * MAX_CONTENT_BYTES  # Of one range request to the upstream.
 
-JobType = Literal["manifest", "image", "attachments", "blob", "tags", "ping"]  # "image" stores a held manifest.
+# "image" stores a held manifest, and "block" asks whether the upstream has blocked a stored one.
+JobType = Literal["manifest", "image", "attachments", "blob", "tags", "ping", "block"]
 
 
 class JobRequest(Schema, frozen=True):
@@ -67,15 +69,23 @@ class JobFailure(Schema, frozen=True):
     """The reason for a failure, with the status that clients get.
 
     `is_member_fault` means that the member has not started the job because of its own state, so another one may.
+    `is_block` means that the upstream has blocked the image. `unstored_bytes` is the size of a blob for which the cache
+    has no room.
     """
 
     status: int
     message: str
     retry_seconds: int = 0
     is_member_fault: bool = False
+    is_block: bool = False
+    unstored_bytes: int = 0
 
-    def error(self) -> UpstreamUnavailable:
+    def error(self) -> UpstreamUnavailable | ImageRefused:
         """Return the exception for a client."""
+        if self.is_block:
+            return ImageRefused(self.message, is_block=True)
+        if self.unstored_bytes:
+            return NoRoom(self.message, self.unstored_bytes)
         error_types = {403: UpstreamRefused, 404: UpstreamNotFound, 429: UpstreamRateLimited}
         error_type = error_types.get(self.status, UpstreamUnavailable)
         return error_type(self.message, self.retry_seconds)
@@ -86,6 +96,7 @@ class JobReply(Schema, frozen=True):
 
     `fresh_seconds` is the time for which the job need not be repeated. `content` is empty if a range is unavailable.
     `is_queued` means that the job waits for its turn. `size_bytes` is the size of its blob in a manifest, or 0.
+    `has_no_blocks` means that the upstream is another product than Meridian.
     """
 
     member: str
@@ -99,6 +110,7 @@ class JobReply(Schema, frozen=True):
     content: bytes = b""
     is_queued: bool = False
     size_bytes: int = 0
+    has_no_blocks: bool = False
 
 
 class JobBatch(Schema, frozen=True):

@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 
 from cachetools import FIFOCache
 
-from consensus.model.names import Digest, RepositoryName
+from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.system import clock
 from consensus.system.fair_queue import FairQueue
 from consensus.system.hold import HOLD_SECONDS
@@ -25,6 +25,7 @@ from node.features.external.client.session import RegistrySession, RemoteError, 
 from node.features.external.upstreams.held import HeldManifests, layers_of
 from node.features.external.upstreams.kinds import ACTOR, UPSTREAM, UpstreamRoute
 from node.features.external.upstreams.messages import EarlyContent
+from node.features.external.upstreams.space import CacheSpace
 from node.management.services import Services
 from node.registry.purposes import CONTINUATION, Purpose, Requester
 from node.registry.rules import Addition, ArrivingBlob, limits_of
@@ -61,12 +62,16 @@ class UpstreamTransfers:
     All methods raise RemoteError, and the errors of pushes.
     """
 
-    def __init__(self, services: Services, route: UpstreamRoute, fetch_blob: FetchBlob, held: HeldManifests) -> None:
+    def __init__(
+        self, services: Services, route: UpstreamRoute, fetch_blob: FetchBlob, held: HeldManifests, space: CacheSpace
+    ) -> None:
+        self._space = space
         self.services = services
         self.route = route
         self.fetch_blob = fetch_blob
         self.unstored: dict[RepositoryName, dict[Digest, RemoteManifest]] = {}  # The manifests that are being stored.
         self.held = held
+        self.failed_tag: tuple[RepositoryName, Tag] | None = None  # The latest stored one that could not be checked.
         self._stack = AsyncExitStack()
         self._client: RegistryClient | None = None
         self._queue = BlobQueue(MAX_DOWNLOADS)
@@ -88,6 +93,26 @@ class UpstreamTransfers:
     async def close(self) -> None:
         """Close the connections."""
         await self._stack.aclose()
+
+    async def ping(self) -> None:
+        """Check the upstream's login, and repeat the request that has last failed for a cached tag. Raises RemoteError.
+
+        A page that announces maintenance, or a proxy that refuses everything, passes the first check.
+        """
+        client = await self.client()
+        await client.ping()
+        if self.failed_tag:
+            await client.resolve(*self.failed_tag)
+            self.failed_tag = None
+
+    async def check_block(self, repository: RepositoryName, digest: Digest) -> bool:
+        """Raise BlockedAtSource if the upstream has blocked a manifest. Return False if it is not a Meridian."""
+        client = await self.client()
+        remote = self.remote_name(repository)
+        if not await client.is_meridian(remote):
+            return False
+        await client.resolve(remote, digest)
+        return True
 
     async def tags(self, repository: RepositoryName) -> list[str]:
         """Return the upstream's tags in ASCII order."""
@@ -216,7 +241,7 @@ class UpstreamTransfers:
             for publish in download.listeners:
                 publish(download.early)
 
-        async with aclosing(chunks):
+        async with aclosing(chunks), self._space.reserve(size_bytes):
             uploads = self.services.registry.uploads
             client_key = f"{ACTOR}/{self.route.name}"
             body = counted(await authorize(size_bytes))

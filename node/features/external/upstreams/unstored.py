@@ -9,7 +9,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from consensus.model.names import Digest, RepositoryName
-from node.errors import BlobUnknown, RegionDenied, UpstreamUnavailable
+from node.errors import BlobUnknown, ImageRefused, RegionDenied, UpstreamUnavailable
 from node.features.external.upstreams.calls import JobCalls, current_share
 from node.features.external.upstreams.messages import MAX_CONTENT_BYTES, MAX_RANGE_BYTES, JobReply, JobRequest
 from node.management.hooks import HookContext
@@ -83,7 +83,7 @@ class _FollowedJob:
         blob = await self._services.read(lambda txn: build(txn, digest, self._size_bytes, store))
         try:
             grant = await registry.checks.authorize_read(CONTINUATION, repository, blob=digest)
-        except (BlobUnknown, RegionDenied) as error:
+        except (BlobUnknown, ImageRefused, RegionDenied) as error:
             raise TransferAborted(str(error), digest) from error
 
         if self._replicator and self._upload:  # The fetcher continues where the copy ends.

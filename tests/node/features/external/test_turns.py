@@ -1,6 +1,7 @@
 """One project or client cannot take all copies of a mirror, or all jobs of an upstream."""
 
 import asyncio
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -37,7 +38,7 @@ async def test_one_share_leaves_jobs_of_an_upstream_to_others(monkeypatch: pytes
 
     monkeypatch.setattr(jobs, "MAX_JOBS", 6)
     monkeypatch.setattr(jobs.UpstreamJobs, "_perform", hang)
-    table = jobs.UpstreamJobs(Mock())
+    table = jobs.UpstreamJobs(Mock(config=Mock(data=Path())), Mock())
     route = Mock()
 
     def is_started(share: str, tag: str) -> bool:

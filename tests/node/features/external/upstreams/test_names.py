@@ -32,6 +32,23 @@ async def test_upstream_answers_neither_for_a_project_nor_around_a_policy(tmp_pa
             assert registry.upstreams.is_cached(private) == expected_cached
 
 
+async def test_name_of_one_part_gets_the_prefix_once(tmp_path: Path) -> None:
+    async with managed_node(tmp_path) as node:
+        await node.apply(
+            document("Upstream", "k8s", {"url": "https://k8s.invalid", "prefix": "k8s"}),
+            document("Upstream", "hub", HUB | {"prefix": "docker", "hosts": ["docker.io"]}),
+        )
+        await node.node.push_image("k8s/pause", "v1")
+        for name, host, expected in (
+            ("k8s/tool", "k8s.invalid", "k8s/k8s/tool"),
+            ("k8s/pause", "k8s.invalid", "k8s/pause"),
+            ("pause", "k8s.invalid", "k8s/pause"),
+            ("k8s/dns/server", "k8s.invalid", "k8s/dns/server"),
+            ("docker/dockerfile", "docker.io", "docker/docker/dockerfile"),
+        ):
+            assert node.node.registry.upstreams.for_host(RepositoryName(name), host, None).value == expected
+
+
 async def test_mirror_request_for_another_registry_gets_no_pushed_image(tmp_path: Path) -> None:
     async with secured_node(tmp_path) as node, node.real_server() as server:
         reader = await node.robot("reader", "reader")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import pytest
@@ -25,6 +25,9 @@ class Upstream:
 
     def __init__(self, node: ManagedNode) -> None:
         self.client = node.node.client
+        self.node = node
+        self.image = IMAGE
+        self.always: Callable[[], web.Response] | None = None
         self.requests = 0
         self.refusals: dict[str, list[web.Response]] = {"manifests": [], "blobs": []}
 
@@ -34,8 +37,12 @@ class Upstream:
 
     async def handle(self, request: web.BaseRequest) -> web.Response:
         self.requests += 1
+        if self.always:
+            return self.always()
+        if request.path == "/v2/":
+            return web.Response()
         *_, resource, reference = request.path.split("/")
-        bodies = {"v1": IMAGE.manifest} | {digest_of(blob): blob for blob in IMAGE.blobs}
+        bodies = {"v1": self.image.manifest} | {digest_of(blob): blob for blob in self.image.blobs}
         if resource not in self.refusals or reference not in bodies:
             return web.Response(status=404)
         if self.refusals[resource]:
@@ -50,7 +57,8 @@ async def upstream(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
     async with managed_node(data_dir, outbound={"allowed_networks": ["127.0.0.0/8"]}) as node:
         scripted = Upstream(node)
         async with RawTestServer(scripted.handle) as server:
-            await node.apply(document("Upstream", "up", {"url": f"http://127.0.0.1:{server.port}", "prefix": "up"}))
+            scripted.spec = {"url": f"http://127.0.0.1:{server.port}", "prefix": "up"}
+            await node.apply(document("Upstream", "up", scripted.spec))
             yield scripted
 
 
@@ -79,3 +87,36 @@ async def test_only_a_temporary_failure_becomes_503(upstream: Upstream) -> None:
         upstream.refusals["manifests"] = [web.json_response(body, status=status)]
         refusal = await upstream.client.get("/v2/up/app/manifests/v1")
         assert (refusal.status_code, "not signed by cosign" in refusal.text) == (expected, True)
+
+
+async def cache_with_expired_tag(upstream: Upstream) -> None:
+    await upstream.node.apply(document("Upstream", "up", upstream.spec | {"tag_ttl": "0s"}))
+    for path in ("manifests/v1", f"blobs/{digest_of(b'layer')}"):
+        (await upstream.client.get(f"/v2/up/app/{path}")).raise_for_status()
+    await until(lambda: upstream.is_stored("v1"))
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        lambda: web.Response(text="<html>Back soon</html>", content_type="text/html"),
+        lambda: web.json_response({"status": "maintenance"}),
+        lambda: web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="proxy"'}),
+    ],
+    ids=["HTML", "JSON", "401"],
+)
+async def test_page_instead_of_a_manifest_keeps_the_cached_image_and_shows_as_a_failure(upstream: Upstream, page):
+    await cache_with_expired_tag(upstream)
+    upstream.always = page
+    assert (await upstream.client.get("/v2/up/app/manifests/v1")).content == IMAGE.manifest
+    assert (await upstream.client.get("/v2/up/other/manifests/v1")).status_code != 200
+    assert [status["state"] for status in await upstream.node.items("/upstreams")] == ["failing"]
+
+    upstream.always = None
+    assert [status["state"] for status in await upstream.node.items("/upstreams")] == ["ok"]
+
+
+async def test_tag_follows_an_upstream_that_serves_no_manifest_by_digest(upstream: Upstream) -> None:
+    await cache_with_expired_tag(upstream)
+    upstream.image = image_of(b"newer layer")
+    assert (await upstream.client.get("/v2/up/app/manifests/v1")).content == upstream.image.manifest

@@ -246,12 +246,16 @@ class TargetLessRestricted(RegistryError):
 
 
 class ImageRefused(RegistryError):
-    """An admission policy blocks the image. `is_pending` means that a running job may change that."""
+    """An admission policy blocks the image. `is_pending` means that a running job may change that.
 
-    def __init__(self, reason: str, advice: str = "", *, is_pending: bool = False) -> None:
+    `is_block` means that the cause is `meridian image block`.
+    """
+
+    def __init__(self, reason: str, advice: str = "", *, is_pending: bool = False, is_block: bool = False) -> None:
         super().__init__(f"{reason}. {advice}" if advice else reason)
         self.reason = reason
         self.is_pending = is_pending
+        self.is_block = is_block
 
 
 class RuleViolated(RegistryError):
@@ -366,6 +370,12 @@ def _describe_quota(violation: Violation) -> str:
         remedy = f"raise max_{violation.kind.replace('metadata', 'metadata_bytes')} in a Quota named {violation.rule}"
 
     measure = "usage of metadata" if violation.kind == "metadata" else "usage"
+    if violation.is_undo:
+        return (
+            f"an undo may reach twice the {name}, which is {show(violation.limit)}: the {measure} is "
+            f"{show(violation.usage)}, and this one needs {show(violation.needed)} more. Restore less, free space "
+            "first, or ask an administrator to restore it."
+        )
     return (
         f"{name} exceeded: the {measure} is {show(violation.usage)}, the limit is {show(violation.limit)}, "
         f"and this request needs at least {show(violation.needed)} more. {_QUOTA_ADVICE[violation.kind]}, or ask an "

@@ -22,6 +22,9 @@ class AdmissionCheck(Protocol):
     def block_reason(self, txn: ReadTxn, repository: RepositoryName, digests: Sequence[Digest]) -> str:
         """Return the reason of a block that stops one of these manifests, or "". They need not be stored."""
 
+    def blob_block_reason(self, txn: ReadTxn, repository: RepositoryName, blob: Digest) -> str:
+        """Return the reason of a block if all images that have the blob are blocked, or an empty text."""
+
     async def check(
         self,
         repository: RepositoryName,

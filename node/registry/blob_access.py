@@ -147,6 +147,11 @@ class BlobAccess:
             ) from error
         return FailoverReader(reader, replicator, pass_through, stop)
 
+    def note_download(self, digest: Digest, size_bytes: int, client: str) -> None:
+        """See `PullVerifier.note_download`."""
+        if self._verifier:
+            self._verifier.note_download(digest, size_bytes, client)
+
     async def open_for_member(self, digest: Digest) -> BlobReader:
         """Open a blob in this node's store for another member.
 

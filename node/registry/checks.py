@@ -111,7 +111,7 @@ class ContentChecks:
             AccessDenied: the caller may not pull from the repository.
             BlobUnknown: the repository does not have the blob, even if one of its manifests names it.
             RegionDenied, TargetLessRestricted: a residency rule denies this region or the destination.
-            ImageRefused: an admission policy blocks the manifest.
+            ImageRefused: an admission policy blocks the manifest, or only blocked images have the blob.
         """
         digest = manifest or blob
         is_pull = requester.purpose in (Purpose.PULL, Purpose.RESOLVE)
@@ -120,6 +120,8 @@ class ContentChecks:
             self._check_residency(txn, requester, repository, destination)
             if blob and requester.needs(ContentCheck.OWNERSHIP) and txn.blob(repository, blob) is None:
                 raise BlobUnknown(repository, blob)
+            if blob and requester.needs(ContentCheck.ADMISSION) and (reason := self.blob_block(txn, repository, blob)):
+                raise ImageRefused(f"{repository}@{blob} belongs only to a blocked image: {reason}")
             if manifest and requester.needs(ContentCheck.ADMISSION):
                 until_ms = self._verdicts.admitted_until(txn, repository, manifest)
                 return until_ms == 0 if is_pull else until_ms is not None
@@ -219,6 +221,10 @@ class ContentChecks:
         """Return why an existing tag must not move to an image with these manifests, or "". Its pulls would fail."""
         reason = self._verdicts.block_reason(txn, repository, manifests)
         return f"the image is blocked: {reason}" if reason else ""
+
+    def blob_block(self, txn: ReadTxn, repository: RepositoryName, blob: Digest) -> str:
+        """Return the reason of a block if only blocked images of the repository have the blob."""
+        return self.admission.blob_block_reason(txn, repository, blob) if self.admission else ""
 
     def needs_verdict(self, txn: ReadTxn, repository: RepositoryName, manifest: Digest) -> bool:
         """Return False if a pull of the manifest is known to meet all admission policies."""

@@ -114,4 +114,4 @@ class FastPulls:
         view = txn.blob(repository, digest)
         if view is None or self._checks.pullable_until(txn, repository) is not None:
             return None
-        return view.size_bytes
+        return None if self._checks.blob_block(txn, repository, digest) else view.size_bytes

@@ -33,6 +33,7 @@ class Exemption(Enum):
         ContentCheck.OWNERSHIP | ContentCheck.ADMISSION,
         "The repository's upstream is delivering the content. Under an enforcing policy, a manifest is stored first.",
     )
+    CONFIRMS_A_BLOB = ContentCheck.ADMISSION, "The push of a fixed image asks for the layers of the blocked one."
     RETURNS_OWN_PUSH = ContentCheck.ADMISSION, "Helm reads the manifest that it has just sent, in order to tag it."
     READS_A_SNAPSHOT = ContentCheck.OWNERSHIP, "The repository had the blob in the state that is being backed up."
     RESTORES_A_SNAPSHOT = ContentCheck.PROJECT, "The state that is being restored already has the content."

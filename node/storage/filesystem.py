@@ -35,7 +35,7 @@ from node.storage.base import (
 )
 from node.storage.hashing import ALGORITHMS
 from node.storage.layout import MARKER_FILE, SHARD_NAMES, initialize, write_probe_file
-from node.storage.reader import FileReader, read_uncached
+from node.storage.reader import CHANGE_MARKS, FileReader, change_mark, read_uncached
 from node.storage.syscalls import has_file_server, open_cached
 from replication.stores import BlobNotFound, StoreFailed, StoreUnavailable
 
@@ -368,9 +368,11 @@ class FilesystemStore(NodeStore):
             for digest in digests:
                 path = self._path_string(digest)
                 with suppress(FileNotFoundError):
+                    mark = change_mark(os.stat(path))
                     os.utime(path)
                     # The clock of a file system advances only every few milliseconds, which would lose the order.
-                    read_ns = max(os.stat(path).st_mtime_ns, read_ns + 1000)
+                    read_ns = max(os.stat(path).st_mtime_ns, read_ns + CHANGE_MARKS)
+                    read_ns += mark - read_ns % CHANGE_MARKS
                     with suppress(PermissionError):  # Only the owner of a file can choose its time.
                         os.utime(path, ns=(read_ns, read_ns))
 

@@ -15,6 +15,18 @@ from node.storage.base import NodeStore, disk_errors
 from node.storage.syscalls import is_cached
 from replication.stores import StoreFailed
 
+CHANGE_MARKS = 10_000
+_SAME_CHANGE_NS = 20_000_000
+
+
+def change_mark(status: os.stat_result) -> int:
+    """Return a number that differs after any change to a file: the last digits of the time of that change.
+
+    Recording a read sets the modification time, and copies the mark into its last digits, so that the mark stays.
+    """
+    is_set_with_last_change = status.st_ctime_ns - status.st_mtime_ns < _SAME_CHANGE_NS
+    return (status.st_mtime_ns if is_set_with_last_change else status.st_ctime_ns) % CHANGE_MARKS
+
 
 class FileReader:
     """A BlobReader on an open file.
@@ -35,6 +47,11 @@ class FileReader:
 
     @property
     def copy_id(self) -> str:
+        """A text that changes when the file is replaced or written to, but not when a read of it is recorded."""
+        return f"{self.file_id} {change_mark(self._status)}"
+
+    @property
+    def file_id(self) -> str:
         """The inode, which tells this file from one that replaces it."""
         return str(self._status.st_ino)
 

@@ -15,13 +15,14 @@ from node.api.oci.preconditions import entity_tag, is_fresh, parse_condition, re
 from node.api.oci.ranges import ByteRange, parse_ranges
 from node.api.oci.upstreams import may_be_pushing, upstreams_for
 from node.cluster.traffic import count_sent
-from node.errors import BlobUnknown, UpstreamUnavailable
+from node.errors import BlobNotOnNode, BlobUnknown, UpstreamUnavailable
 from node.http.request import Request
 from node.http.response import IMMUTABLE, NO_STORE, Header, Response
 from node.registry.checks import record_read
 from node.registry.purposes import Exemption, Purpose
 from node.registry.service import UnrecordedBlob
 from node.registry.upstreams import UnstoredBlob
+from replication.fetch.sources import BlobLost, HoldersUnreachable
 from replication.peers.messages import REGION_HEADER, TransferReason
 from replication.stores import BlobReader
 
@@ -37,8 +38,13 @@ async def get_blob(context: Context, request: Request, repository: RepositoryNam
         requester = requester.exempt(Exemption.NOT_STORED_YET)
     elif isinstance(view, UnrecordedBlob):
         requester = requester.exempt(Exemption.NOT_RECORDED_YET)
+    if request.method == "HEAD":
+        requester = requester.exempt(Exemption.CONFIRMS_A_BLOB)
     grant = await context.registry.checks.authorize_read(requester, repository, blob=digest, dry_run=True)
-    response = await _serve_blob(context, request, grant, view)
+    try:
+        response = await _serve_blob(context, request, grant, view)
+    except (BlobNotOnNode, BlobLost, HoldersUnreachable) as error:
+        response = await _serve_blob(context, request, grant, await _fetch_again(context, request, grant, error))
     if request.method == "GET":
         record_read(requester, repository, blob=digest)
     return response
@@ -70,6 +76,8 @@ async def _serve_blob(context: Context, request: Request, grant: ReadGrant, view
             return _redirect(digest, url)
 
     ranges = _requested_ranges(request, digest, view.size_bytes)
+    if not ranges:
+        context.registry.note_download(digest, view.size_bytes, request.address)
     open_reader = partial(context.registry.open_blob, grant, view.size_bytes)
     return await _blob_response(request, headers, open_reader, ranges, view.size_bytes)
 
@@ -93,6 +101,16 @@ async def _find_blob(context: Context, request: Request, repository: RepositoryN
             if is_pushing:  # A push must work without the upstream.
                 raise unknown from None
             raise
+
+
+async def _fetch_again(context: Context, request: Request, grant: ReadGrant, loss: Exception) -> _FoundBlob:
+    """Replace a blob that no reachable store has with the upstream's. Raise `loss` if that is not possible."""
+    upstreams = upstreams_for(context, request)
+    if not upstreams.is_cached(grant.repository):
+        raise loss
+    async with request.cancel_on_disconnect():
+        unstored = await upstreams.blob(grant.repository, grant.digest, must_be_stored=False, is_partial=False)
+    return unstored or await context.registry.blob(grant.repository, grant.digest, will_read=True)
 
 
 async def get_local_blob(context: Context, request: Request, text: str) -> Response:

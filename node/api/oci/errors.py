@@ -112,6 +112,7 @@ from node.api.oci.uploads import progress_headers
 from node.http import errors as http_errors
 from node.http.request import Request
 from node.http.response import JSON, Header, Response
+from node.schemas.revocations import BLOCKED_HEADER
 from replication import stores
 from replication.durability.quorum import MissingCopies
 from replication.fetch import sources
@@ -337,6 +338,9 @@ def _headers(request: Request, error: Exception, rule: ErrorRule) -> list[Header
     headers = [JSON]
     if rule.retry_seconds:
         headers.append((b"retry-after", b"%d" % rule.retry_seconds))
+    refusal = error.__cause__ or error  # Some clients get another status for a blocked manifest.
+    if isinstance(refusal, errors.ImageRefused) and refusal.is_block:
+        headers.append((BLOCKED_HEADER.lower().encode(), refusal.reason.encode("ascii", "replace")))
     match error:
         case access.RateLimited() | errors.UpstreamRateLimited():
             headers.append((b"retry-after", b"%d" % error.retry_seconds))

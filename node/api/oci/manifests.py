@@ -77,10 +77,10 @@ async def get_manifest(context: Context, request: Request, repository: Repositor
         grant = await checks.authorize_read(requester, repository, manifest=view.digest, tag=tag, dry_run=True)
     except ImageRefused as refusal:
         if not request.caller.has_credentials:  # A client of a public repository logs in only after a challenge.
-            raise Unauthenticated(str(refusal)) from None
+            raise Unauthenticated(str(refusal)) from refusal
         # Helm checks whether a chart exists before it asks for a token with which it can push.
         if precedes_push(request, reference) and request.caller.allows_with_new_token(Action.PUSH, repository.value):
-            raise ManifestUnknown(repository, reference) from None
+            raise ManifestUnknown(repository, reference) from refusal
         raise
     is_checked_by_oras = is_oras(request.headers) and may_be_pushing(request)
     if is_checked_by_oras or (request.method == "HEAD" and skips_existing_images(request.headers)):

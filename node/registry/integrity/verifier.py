@@ -15,6 +15,8 @@ from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
+from cachetools import FIFOCache
+
 from consensus.model.names import Digest
 from consensus.system.fair_queue import FairQueue
 from consensus.system.turns import may_take_more
@@ -30,7 +32,10 @@ from replication.stores import BlobNotFound, BlobReader, StoreError
 
 FILE_TRUST_SECONDS = 3600.0
 OBJECT_TRUST_SECONDS = 86400.0  # A bucket keeps checksums of its own, and each check downloads the object.
+# A client that got wrong bytes downloads them again within this time. A small file is trusted no longer than this.
+REPEAT_SECONDS = 60.0
 CHECKING_SECONDS = 60.0  # How long a check that makes no progress keeps ranges from starting another one.
+SLOW_BYTES_PER_SECOND = 1024 * 1024
 SMALL_BLOB_BYTES = 1024 * 1024  # A blob up to this size is checked before the response starts.
 # A whole pull of a file up to this size waits briefly for the result. It is then never aborted, which matters because
 # clients resume after the bytes that they have.
@@ -56,6 +61,7 @@ class PullVerifier:
         self._trust_seconds = FILE_TRUST_SECONDS if blobs.stores_locally else OBJECT_TRUST_SECONDS
         self._checks: dict[bytes, CopyCheck] = {}
         self._checks_by_project = Counter[str]()
+        self._doubted = FIFOCache[Digest, None](MAX_CHECKS)
         self._tasks: set[asyncio.Task[None]] = set()
         self._chunks = FairQueue(CONCURRENT_CHUNKS)
 
@@ -79,8 +85,23 @@ class PullVerifier:
         content = file.read_cached(0, file.size_bytes)
         if hashlib.new(digest.algorithm, content).hexdigest() != digest.hex:
             return False
-        self._table.put(key, CopyState.INTACT, self._trust_seconds)
+        self._trust(key, file)
         return True
+
+    def note_download(self, digest: Digest, size_bytes: int, client: str) -> None:
+        """Record that a client is about to get a whole blob. A repetition has its file checked again, once a minute."""
+        if size_bytes <= SMALL_BLOB_BYTES or not self._blobs.stores_locally:
+            return
+        download = self._table.key(digest, f"client {client}")
+        repeated_check = self._table.key(digest, "repeated")
+        if self._table.get(download) is CopyState.CHECKING and self._table.get(repeated_check) is CopyState.UNKNOWN:
+            self._table.put(repeated_check, CopyState.CHECKING, REPEAT_SECONDS)
+            self._doubted[digest] = None
+        self._table.put(download, CopyState.CHECKING, REPEAT_SECONDS + size_bytes / SLOW_BYTES_PER_SECOND)
+
+    def _trust(self, key: bytes, reader: BlobReader) -> None:
+        is_small_file = isinstance(reader, FileReader) and reader.size_bytes <= SMALL_BLOB_BYTES
+        self._table.put(key, CopyState.INTACT, REPEAT_SECONDS if is_small_file else self._trust_seconds)
 
     async def check(
         self, digest: Digest, reader: BlobReader, project: str, *, is_whole: bool, repair: Callable[[], None]
@@ -95,6 +116,10 @@ class PullVerifier:
         """
         assert isinstance(reader, FileReader | BucketReader)
         key = self._table.key(digest, reader.copy_id)
+        if digest in self._doubted and self._table.get(key) is CopyState.INTACT:
+            self._table.put(key, CopyState.UNKNOWN)
+        self._doubted.pop(digest, None)
+
         state = self._table.get(key)
         if state is CopyState.INTACT:
             return None
@@ -105,7 +130,7 @@ class PullVerifier:
         needs_check = state is CopyState.UNKNOWN or is_whole or is_small
         has_room = may_take_more(self._checks_by_project[project], len(self._checks), MAX_CHECKS)
         if key not in self._checks and needs_check and has_room:
-            self._start(key, digest, project, repair)
+            self._start(key, digest, reader.file_id, project, repair)
 
         check = self._checks.get(key)
         if check is None:
@@ -122,20 +147,22 @@ class PullVerifier:
             raise CorruptCopy(str(digest)) if is_still_stored else BlobNotFound(str(digest))
         return check
 
-    def _start(self, key: bytes, digest: Digest, project: str, repair: Callable[[], None]) -> None:
+    def _start(self, key: bytes, digest: Digest, opened_id: str, project: str, repair: Callable[[], None]) -> None:
         check = CopyCheck(project)
         self._checks[key] = check
         self._checks_by_project[project] += 1
         self._table.put(key, CopyState.CHECKING, CHECKING_SECONDS)
-        task = asyncio.create_task(self._run(key, digest, check, repair))
+        task = asyncio.create_task(self._run(key, digest, opened_id, check, repair))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _run(self, key: bytes, digest: Digest, check: CopyCheck, repair: Callable[[], None]) -> None:
+    async def _run(
+        self, key: bytes, digest: Digest, opened_id: str, check: CopyCheck, repair: Callable[[], None]
+    ) -> None:
         try:
             with closing(await self._blobs.open(digest)) as reader:
                 assert isinstance(reader, FileReader | BucketReader)
-                if self._table.key(digest, reader.copy_id) != key:  # The copy has just been replaced.
+                if reader.file_id != opened_id:  # The copy has just been replaced.
                     check.is_corrupt = True
                 elif not await self._is_intact(key, digest, reader, check):
                     check.is_corrupt = True
@@ -165,7 +192,7 @@ class PullVerifier:
 
         if hasher.mismatch():
             return False
-        self._table.put(key, CopyState.INTACT, self._trust_seconds)
+        self._trust(key, reader)
         return True
 
     async def _quarantine(self, key: bytes, digest: Digest, reader: BlobReader, repair: Callable[[], None]) -> None:

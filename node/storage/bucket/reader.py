@@ -53,6 +53,7 @@ class BucketReader:
 
     def __init__(self, fetch: Fetch, size_bytes: int, budget: ReadAheadBudget, copy_id: str = "") -> None:
         self.copy_id = copy_id
+        self.file_id = copy_id
         self.read_ahead_stop = 0
         self._fetch = fetch
         self._size_bytes = size_bytes

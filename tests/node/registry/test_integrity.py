@@ -17,6 +17,7 @@ from node.registry.integrity.table import CopyTable
 from node.registry.integrity.verifier import PullVerifier
 from node.registry.remote import failover
 from node.schemas.scrub import ScrubReport, add_corrupt_blob, read_scrub_report, save_progress
+from node.storage import reader as file_reader
 from node.storage.filesystem import QUARANTINE_DIRECTORY
 from node.storage.verification import BlobHasher
 from tests.support.content import typed_digest
@@ -145,3 +146,32 @@ async def test_a_late_event_loop_does_not_release_the_pull() -> None:
     check.advance(100)
 
     assert await reaching
+
+
+@pytest.mark.parametrize("sign", ["change of the file", "repeated download"])
+async def test_a_copy_that_goes_bad_after_its_check_is_found(
+    gateways: Gateways, sign: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gateways.disk_works.set()
+    monkeypatch.setattr(file_reader, "_SAME_CHANGE_NS", 3600 * 10**9)  # However busy the machine is.
+    if sign == "repeated download":  # The fault of a disk changes none of the file's times.
+        monkeypatch.setattr(file_reader, "change_mark", lambda _: 0)
+    digest = add_blob(gateways.store, CONTENT)
+    gateways.verifiers[0].note_download(digest, len(CONTENT), "10.0.0.1")
+    check = await gateways.pull(0, digest, is_whole=True)
+    await check.reach(len(CONTENT))
+    gateways.store.touch([digest])
+    gateways.verifiers[1].note_download(digest, len(CONTENT), "10.0.0.2")
+    assert await gateways.pull(1, digest, is_whole=True) is None
+
+    path = gateways.store.path(digest)
+    mark = path.stat().st_mtime_ns % file_reader.CHANGE_MARKS
+    flip_bit(path, 0)
+    while path.stat().st_mtime_ns % file_reader.CHANGE_MARKS == mark:  # Two times can end in the same digits.
+        path.touch()
+    gateways.store.touch([digest])
+    if sign == "repeated download":
+        gateways.verifiers[1].note_download(digest, len(CONTENT), "10.0.0.1")
+    check = await gateways.pull(1, digest, is_whole=True)
+    await check.reach(len(CONTENT))
+    assert check.is_corrupt

@@ -157,11 +157,12 @@ def admission_status(criteria: Criteria, digest: Digest, inputs: VerdictInputs) 
         trusted += [claim for claim in found.claims if trust.ids.intersection(claim.signers)]
         rejected += found.rejected
     verified = dict.fromkeys(msgspec.convert(claim, VerifiedClaim, from_attributes=True) for claim in trusted)
+    broken = {violation.policy for violation in verdict.violations}  # The blocks of other images judge nothing.
     return AdmissionStatus(
         repository=repository.value,
         digest=str(digest),
         admitted=not verdict.enforced,
-        policies=tuple(policies),
+        policies=tuple(name for name, policy in policies.items() if policy.has_conditions or name in broken),
         violations=verdict.violations,
         verified=tuple(verified)[:MAX_LISTED],
         rejected=tuple(dict.fromkeys(rejected))[:MAX_LISTED],

@@ -29,7 +29,7 @@ from node.access import UNAUTHENTICATED, Action, Caller
 from node.cluster.this_member import ThisMember
 from node.errors import ImageRefused
 from node.features.security.admission import queries
-from node.features.security.admission.blocks.lookup import block_reason
+from node.features.security.admission.blocks.lookup import blob_block_reason, block_reason
 from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
 from node.features.security.admission.metrics import VIOLATIONS
 from node.features.security.admission.verdict import Criteria, PolicyViolation, Use, Verdict, decide, needs_scan
@@ -74,6 +74,7 @@ class AdmissionGate:
     """The implementation of `node.registry.admission.AdmissionCheck`."""
 
     block_reason = staticmethod(block_reason)
+    blob_block_reason = staticmethod(blob_block_reason)
 
     def __init__(
         self, read: LinearizableReader, this_member: ThisMember, proposer: Proposer, watch: StateWatch
@@ -221,7 +222,7 @@ def enforce(verdict: Verdict, name: str, *, is_promotion: bool = False, is_exemp
         raise ImageRefused(reason, "Retry shortly.", is_pending=True)
     pull_advice = "Use another image." if verdict.block else PULL_ADVICE
     advice = "Nothing was promoted." if is_promotion else pull_advice
-    raise ImageRefused(reason, advice, is_pending=False)
+    raise ImageRefused(reason, advice, is_block=bool(verdict.block))
 
 
 def _version(txn: ReadTxn, key: _Key, policies: Mapping[str, AdmissionPolicy]) -> int:

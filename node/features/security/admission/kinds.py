@@ -16,14 +16,15 @@ from consensus.state.read.view import ReadTxn
 from consensus.version import PULLS_AND_TRANSFERS_VERSION
 from node.access import ALL_REPOSITORIES
 from node.features.security.admission.expression import compile_expression, unknown_fields
+from node.features.security.admission.queries import has_deleted
 from node.features.security.inspection.model import SEVERITIES, Severity
 from node.features.security.scanning.coverage import NOT_COVERED_REASONS, GapReason
 from node.features.security.scanning.kinds import DigestText, ShortGlob, Signers
 from node.features.security.scanning.signatures import ADMISSION_KIND
 from node.resources.kinds import InvalidField, KindGroup, ResourceKind, Review
+from node.schemas.resources import BLOCK_POLICY_NAME
 from node.units import format_count
 
-BLOCK_POLICY_NAME = "image-blocks"  # The policy that `meridian image block` writes, in the cluster or in a project.
 MAX_BLOCKED_PLATFORMS = 32  # Further ones are blocked only while their repository has the index.
 MAX_SELECTED_REPOSITORIES = 64  # The limit of `ScopedSpec.repositories`.
 
@@ -175,9 +176,13 @@ class AdmissionPolicy(ScopedSpec, frozen=True):
         return any((*rules, self.blocked_digests, self.expression))
 
     def concerns(self, txn: ReadTxn, repository: RepositoryName) -> bool:
-        """Return False if the policy has only blocks, and the repository has none of their images."""
-        digests = (Digest.parse(digest) for block in self.blocks for digest in block.digests)
-        return self.has_conditions or any(txn.resolve(repository, digest) for digest in digests)
+        """Return False if the policy has only blocks, and the repository has none of their images, even deleted."""
+        if self.has_conditions:
+            return True
+        digests = [
+            Digest.parse(text) for block in self.blocks if block.covers(repository.value) for text in block.digests
+        ]
+        return any(txn.resolve(repository, digest) for digest in digests) or has_deleted(txn, repository, digests)
 
     def __post_init__(self) -> None:
         if not (self.has_conditions or self.blocks):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName
@@ -64,3 +65,34 @@ def tags_with_detail(txn: ReadTxn, repository: str, detail: str, limit: int) -> 
     """Return up to `limit` tags of a repository that have an event with this detail, sorted by name."""
     query = "SELECT DISTINCT tag FROM events WHERE repository = ? AND tag <> '' AND detail = ? ORDER BY tag LIMIT ?"
     return [tag for (tag,) in txn.query(query, repository, detail, limit)]
+
+
+def manifests_with_blob(txn: ReadTxn, repository: RepositoryName, blob: Digest, limit: int) -> list[Digest]:
+    """Return up to `limit` manifests that have a blob, or if there is none, the deleted ones that had it."""
+    for table in ("manifest_blobs", "deleted_manifest_blobs"):
+        query = (
+            f"SELECT c.digest FROM {table} n CROSS JOIN contents c ON c.id = n.content"  # noqa: S608
+            " WHERE n.repository = (SELECT id FROM repositories WHERE name = ?)"
+            " AND n.blob = (SELECT id FROM blobs WHERE digest = ?) LIMIT ?"
+        )
+        if rows := txn.unobserved_rows(query, repository.value, blob.packed, limit):
+            return [Digest.from_bytes(packed) for (packed,) in rows]
+    return []
+
+
+def repositories_with_deleted(txn: ReadTxn, manifest: Digest) -> list[str]:
+    """Return the repositories in which a deleted manifest can still be restored."""
+    query = (
+        "SELECT r.name FROM contents c CROSS JOIN deleted_manifests d ON d.content = c.id"
+        " CROSS JOIN repositories r ON r.id = d.repository WHERE c.digest = ?"
+    )
+    return [name for (name,) in txn.query(query, manifest.packed)]
+
+
+def has_deleted(txn: ReadTxn, repository: RepositoryName, manifests: Sequence[Digest]) -> bool:
+    """Return whether a repository can restore any of the manifests."""
+    query = (
+        "SELECT r.name FROM contents c CROSS JOIN deleted_manifests d ON d.content = c.id"
+        " CROSS JOIN repositories r ON r.id = d.repository WHERE c.digest IN"
+    )
+    return (repository.value,) in txn.unobserved_rows_in(query, [manifest.packed for manifest in manifests])

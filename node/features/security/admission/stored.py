@@ -9,7 +9,7 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import UNAUTHENTICATED, Caller
 from node.errors import ImageRefused
-from node.features.security.admission.blocks.lookup import block_reason
+from node.features.security.admission.blocks.lookup import blob_block_reason, block_reason
 from node.features.security.admission.kinds import admission_policies
 from node.features.security.admission.verdict import Criteria, Verdict, decide
 from node.features.security.scanning.settings import ScanSettings
@@ -23,6 +23,7 @@ class StoredVerdicts:
     read_local: LocalReader
 
     block_reason = staticmethod(block_reason)
+    blob_block_reason = staticmethod(blob_block_reason)
 
     def admitted_until(self, txn: ReadTxn, repository: RepositoryName, digest: Digest) -> int | None:
         """See `AdmissionCheck.admitted_until`."""

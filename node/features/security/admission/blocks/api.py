@@ -6,6 +6,7 @@ the policy's version and the target of each tag, so it undoes no concurrent chan
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from itertools import islice
 from typing import Annotated, NamedTuple
@@ -26,16 +27,19 @@ from node.access import Action, Forbidden
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, TooLarge
 from node.features.content.catalog.digests import DigestSearch, visible_manifests
 from node.features.content.history.changes import BLOCK_DETAIL
+from node.features.content.history.rollback import find_lost_blob
 from node.features.identity.pulls.consumers import ImageConsumers, collect_consumers
 from node.features.security.admission.blocks import policies, tags
 from node.features.security.admission.blocks.lookup import block_of, platforms_of
 from node.features.security.admission.blocks.tags import MAX_TAGS, BlockedTag
 from node.features.security.admission.kinds import BlockReason, ImageBlock, admission_policies
+from node.features.security.admission.queries import repositories_with_deleted
 from node.features.security.admission.verdict import Criteria, decide
 from node.features.security.scanning.settings import ScanSettings
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
+from node.registry.mirrored import mirrors_of
 from node.registry.purposes import Purpose
 from node.registry.rules import Addition
 from node.schemas.api import ApiRequest, Repository
@@ -70,6 +74,12 @@ class BlockRequest(BlockSelector, frozen=True, kw_only=True):
     dry_run: bool = False
 
 
+class UnblockRequest(BlockSelector, frozen=True):
+    """A request to lift the blocks of an image."""
+
+    dry_run: bool = False
+
+
 class BlockResult(Schema, frozen=True):
     """The block that was made, or would be if it is a dry run.
 
@@ -81,6 +91,7 @@ class BlockResult(Schema, frozen=True):
         has_more_tags: Whether there are too many tags for one request. Repeat it to roll back further ones.
         is_cluster_wide: Whether it covers every repository, also those that the caller cannot see.
         consumers: The clients that have pulled the image from `repositories`. Only a dry run lists them.
+        mirrors: The mirrors of the covered repositories. A block does not reach their targets.
     """
 
     dry_run: bool
@@ -93,6 +104,7 @@ class BlockResult(Schema, frozen=True):
     has_more_tags: bool
     is_cluster_wide: bool = False
     consumers: ImageConsumers | None = None
+    mirrors: tuple[str, ...] = ()
 
 
 class RolledBackTag(Schema, frozen=True):
@@ -111,13 +123,25 @@ class RemainingBlock(Schema, frozen=True):
     reason: str
 
 
+class LiftedBlock(Schema, frozen=True):
+    """A block that an unblock ends. `repository` is null if it covers all repositories of its policy."""
+
+    policy: str
+    repository: str | None
+    reason: str
+
+
 class UnblockResult(Schema, frozen=True):
-    """The result of an unblock. It moves no tags. `policies` has those that lost a block, and can be empty."""
+    """The result of an unblock. It moves no tags. `policies` has those that lost a block, and can be empty.
+
+    A dry run has only `policies` and `lifted`.
+    """
 
     digest: str
     policies: tuple[str, ...]
     remaining: tuple[RemainingBlock, ...]
     rolled_back: tuple[RolledBackTag, ...]
+    lifted: tuple[LiftedBlock, ...] = ()
 
 
 class _Plan(NamedTuple):
@@ -135,6 +159,8 @@ async def block_image(services: Services, request: BlockRequest) -> BlockResult:
     rollback_conflicts = 0
     for _ in range(MAX_ATTEMPTS):
         write, result = await read_in_background(services, partial(_plan_block, services, request))
+        if request.roll_back:
+            result = replace(result, tags=await _without_lost_targets(services, result.tags))
         if request.dry_run:
             consumers = await collect_consumers(services, result.repositories, Digest.parse(result.digest))
             return replace(result, consumers=consumers)
@@ -157,14 +183,21 @@ async def block_image(services: Services, request: BlockRequest) -> BlockResult:
 
 
 @operation("POST", "/image-unblocks", Action.MANAGE, NotFound, Conflict, delegated=Action.GRANT)
-async def unblock_image(services: Services, request: BlockSelector) -> UnblockResult:
+async def unblock_image(services: Services, request: UnblockRequest) -> UnblockResult:
     """Lift the blocks of an image, even if it has been deleted. A maintainer cannot lift an administrator's."""
     for _ in range(MAX_ATTEMPTS):
         digest, changes = await read_in_background(services, partial(_plan_unblock, services, request))
+        names = tuple(change.name for change in changes)
+        lifted = tuple(
+            LiftedBlock(change.name, old.repository, old.reason) for change in changes for old in change.lifted
+        )
+        if request.dry_run:
+            return UnblockResult(str(digest), names, remaining=(), rolled_back=(), lifted=lifted)
+
         command = WriteResources(tuple(change.write() for change in changes))
         if not changes or (await services.proposer.propose(command)).status is ResultStatus.DONE:
-            names = tuple(change.name for change in changes)
-            return await read_in_background(services, partial(_describe_unblock, services, request, digest, names))
+            result = await read_in_background(services, partial(_describe_unblock, services, request, digest, names))
+            return replace(result, lifted=lifted)
     raise Conflict(_KEEPS_CHANGING)
 
 
@@ -202,6 +235,7 @@ def _plan_block(services: Services, request: BlockRequest, txn: ReadTxn) -> _Pla
         tags=tuple(blocked_tags),
         has_more_tags=has_more_tags,
         is_cluster_wide=request.repository is None and projects == [NO_PROJECT],
+        mirrors=tuple(sorted({mirror for name in covered for mirror in mirrors_of(txn, name)})),
     )
     return _Plan(write, result)
 
@@ -241,7 +275,10 @@ def _authorize(services: Services, txn: ReadTxn, repository: str) -> None:
 
 
 def _repositories_with(services: Services, txn: ReadTxn, digest: Digest) -> list[str]:
-    return [repository.name for _, repository in visible_manifests(services.caller, DigestSearch(str(digest)), txn)]
+    """Return the repositories that the caller may pull, and that have the image or can restore it."""
+    live = [repository.name for _, repository in visible_manifests(services.caller, DigestSearch(str(digest)), txn)]
+    deleted = filter(services.caller.repository_filter(Action.PULL), repositories_with_deleted(txn, digest))
+    return [*live, *sorted(deleted)]
 
 
 def _covered_repositories(
@@ -276,6 +313,21 @@ def _blocked_tags(
     return found, False
 
 
+async def _without_lost_targets(services: Services, blocked: tuple[BlockedTag, ...]) -> tuple[BlockedTag, ...]:
+    """Leave a tag where it is if no reachable store has a blob of its target. The block still takes effect."""
+    targets = list({(tag.repository, tag.target) for tag in blocked if tag.target})
+    searches = [find_lost_blob(services, RepositoryName(name), [Digest.parse(target)]) for name, target in targets]
+    lost_blobs = dict(zip(targets, await asyncio.gather(*searches), strict=True))
+
+    def checked(tag: BlockedTag) -> BlockedTag:
+        lost = lost_blobs.get((tag.repository, tag.target or ""))
+        return (
+            replace(tag, target=None, problem=f"no reachable store has the blob {lost} of its target") if lost else tag
+        )
+
+    return tuple(map(checked, blocked))
+
+
 async def _authorized_rollback(services: Services, result: BlockResult) -> MoveTags:
     moves = tuple(
         TagMove(RepositoryName(tag.repository), Tag(tag.tag), Digest.parse(tag.current), Digest.parse(tag.target))
@@ -307,7 +359,7 @@ def _describe_unblock(
     for name in holders[:MAX_LISTED]:
         repository = RepositoryName(name)
         criteria = Criteria(admission_policies(txn).of(name), settings, clock.cluster_ms())
-        violations = decide(criteria, repository, digest, txn).enforced
+        violations = decide(criteria, repository, digest, txn).enforced if txn.resolve(repository, digest) else ()
         blocks = [violation for violation in violations if violation.rule == "blocked_digests"]
         remaining += [RemainingBlock(name, block.policy, block.reason) for block in blocks]
 

@@ -15,9 +15,16 @@ from node.client.connection import pass_client
 from node.client.options import can_ask, yes_option
 from node.client.output import json_option, show_json
 from node.client.references import find_images, parse_image
+from node.client.revocations import Unconfirmed
 from node.features.identity.pulls.cli import show_consumers
 from node.features.security.admission.blocks import messages
-from node.features.security.admission.blocks.api import BlockRequest, BlockSelector, block_image, unblock_image
+from node.features.security.admission.blocks.api import (
+    BlockRequest,
+    BlockSelector,
+    UnblockRequest,
+    block_image,
+    unblock_image,
+)
 
 
 @click.command("block")
@@ -38,7 +45,7 @@ def block(
     Running containers are not stopped.
 
     It first shows the consumers and the tags, and asks on a terminal. A tag that cannot be rolled back stays blocked.
-    The exit code is 3 if a member has not confirmed the block.
+    The exit code is 3 if a member has not confirmed the block, or if the target of a mirror may have the image.
 
     \b
     Examples:
@@ -66,6 +73,8 @@ def block(
     elif not dry_run:
         click.echo("\n".join(messages.describe_block(result)))
         click.echo(f"To undo the block, run: meridian image unblock {messages.reference_of(result)}")
+    if result.mirrors and not dry_run:
+        raise Unconfirmed("the block does not reach the targets of mirrors")
 
 
 @click.command("unblock")
@@ -83,7 +92,8 @@ def unblock(client: ApiClient, image: str, as_json: bool) -> None:
       meridian image unblock sha256:4f1c0a9be2d7
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
-    result = client.call(unblock_image, _select(client, image))
+    selector = _select(client, image)
+    result = client.call(unblock_image, UnblockRequest(selector.reference, selector.repository))
     if as_json:
         show_json(result)
     else:
@@ -103,6 +113,6 @@ def _select(client: ApiClient, image: str) -> BlockSelector:
         return BlockSelector(str(Digest.parse(found.digest)), found.repository or None)
     except InvalidName as error:
         raise click.ClickException(
-            f"no repository that you may pull has the image {found.digest}; to unblock a deleted image, give its whole "
+            f"no repository that you may pull has the image {found.digest}; give a deleted image's whole "
             "digest with sha256:"
         ) from error

@@ -7,8 +7,10 @@ from collections.abc import Sequence
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.read.view import ReadTxn
 from node.errors import TooLarge
+from node.features.security.admission import queries
 from node.features.security.admission.kinds import MAX_BLOCKED_PLATFORMS, ImageBlock, blocks_in
 from node.registry.images.graph import ManifestReader
+from node.registry.queries import entries_of_deleted
 
 
 def stopped_manifests(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> list[Digest]:
@@ -21,6 +23,8 @@ def stopped_manifests(txn: ReadTxn, repository: RepositoryName, digest: Digest) 
 
 def platforms_of(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> tuple[str, ...]:
     """Return the digests of the images in an index, for `ImageBlock.platforms`."""
+    if txn.resolve(repository, digest) is None:
+        return tuple(map(str, entries_of_deleted(txn, repository, digest)))[:MAX_BLOCKED_PLATFORMS]
     try:
         leaves = ManifestReader(txn, repository).leaves(digest)
     except TooLarge:
@@ -42,3 +46,11 @@ def block_reason(txn: ReadTxn, repository: RepositoryName, digests: Sequence[Dig
     """See `AdmissionCheck.block_reason`."""
     block = block_of(txn, repository, *digests)
     return block.reason if block else ""
+
+
+def blob_block_reason(txn: ReadTxn, repository: RepositoryName, blob: Digest) -> str:
+    """See `AdmissionCheck.blob_block_reason`. Deleted images count only if no other has the blob."""
+    blocks = {digest: block for block in blocks_in(txn, repository.value) for digest in block.digests}
+    users = queries.manifests_with_blob(txn, repository, blob, len(blocks) + 1) if blocks else []
+    is_blocked = bool(users) and all(str(user) in blocks for user in users)
+    return blocks[str(users[0])].reason if is_blocked else ""

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from consensus.model.projects import split_name
 from node.client.output import short_digest
-from node.features.security.admission.blocks.api import BlockResult, UnblockResult
+from node.features.security.admission.blocks.api import BlockResult, LiftedBlock, UnblockResult
 from node.features.security.admission.blocks.tags import BlockedTag
 
 
@@ -24,6 +25,8 @@ def describe_block(result: BlockResult) -> Iterator[str]:
         advice = " Repeat the block to roll back more of them." if result.roll_back else ""
         yield f"Further tags are blocked too.{advice}"
 
+    if result.mirrors:
+        yield describe_mirrors(result)
     if result.left_out:
         advice = "Block the digest alone to cover them." if result.repository else "Ask their maintainers to block it."
         yield f"This does not cover the image in these repositories: {', '.join(result.left_out)}. {advice}"
@@ -31,9 +34,22 @@ def describe_block(result: BlockResult) -> Iterator[str]:
         yield "This covers only the projects that you maintain. An administrator can block the image in all of them."
 
 
+def describe_mirrors(result: BlockResult) -> str:
+    """Return the sentence about the copies that a block does not reach."""
+    return f"The target of Mirror {', '.join(result.mirrors)} may still serve the image. Delete or block it there."
+
+
+def describe_lifted(block: LiftedBlock, *, dry_run: bool) -> str:
+    """Return the sentence about one block that an unblock ends."""
+    project, _ = split_name(block.policy)
+    scope = block.repository or (f"all repositories of {project}" if project else "all repositories")
+    return f"{'This ends' if dry_run else 'Ended'} the block in {scope}: {block.reason}"
+
+
 def _fate_of(tag: BlockedTag, result: BlockResult) -> str:
     if tag.target is None:
-        return f"is blocked, and cannot be rolled back: {tag.problem}"
+        outcome = ", and cannot be rolled back" if result.roll_back else ". A rollback would not move it"
+        return f"is blocked{outcome}: {tag.problem}"
     if not result.roll_back:
         return f"is blocked. A rollback would move it to {short_digest(tag.target)}"
     verb = "moves" if result.dry_run else "was moved"
@@ -43,6 +59,7 @@ def _fate_of(tag: BlockedTag, result: BlockResult) -> str:
 def describe_unblock(result: UnblockResult) -> Iterator[str]:
     """Yield the effects of an unblock, and the commands that move the tags forward again."""
     digest = short_digest(result.digest)
+    yield from (describe_lifted(block, dry_run=False) for block in result.lifted)
     if result.remaining:
         if result.policies:
             yield f"Removed {digest} from AdmissionPolicy {', '.join(result.policies)}."

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from msgspec.structs import replace
 from starlette.responses import Response
 
 from node.console.client import Refusal
@@ -37,18 +38,27 @@ async def block_image(view: View) -> Response:
     effects = [*messages.describe_block(result), *_describe_consumers(result.consumers)]
     moved = sum(result.roll_back and tag.target is not None for tag in result.tags)
     tags = f"Rolled back {moved} of {format_count(len(result.tags), 'tag')}." if result.roll_back else ""
-    return view.confirm(f"Block {image}?", "Block", back, effects) or view.redirect(back, f"Blocked {image}. {tags}")
+    mirrors = messages.describe_mirrors(result) if result.mirrors else ""
+    outcome = f"Blocked {image}. {tags} {mirrors}"
+    return view.confirm(f"Block {image}?", "Block", back, effects) or view.redirect(back, outcome)
 
 
 @PAGES.post("/unblock-image")
 async def unblock_image(view: View) -> Response:
-    """Lift all of the image's blocks that the user may change."""
+    """Lift the image's block in one repository, or if it has none of its own, the blocks that cover it too."""
     back = image_path(view["repository"], view["digest"])
-    effects = ["Clients can pull it again from every repository. Its tags stay where they are."]
+    request = api.UnblockRequest(view["digest"], view["repository"], dry_run=True)
+    preview = await view.api.call(api.unblock_image, request)
+    if not preview.lifted:
+        request = replace(request, repository=None)
+        preview = await view.api.call(api.unblock_image, request)
+
+    effects = [messages.describe_lifted(block, dry_run=True) for block in preview.lifted]
+    effects.append("Its tags stay where they are.")
     if question := view.confirm(f"Unblock {short_digest(view['digest'])}?", "Unblock", back, effects):
         return question
 
-    result = await view.api.call(api.unblock_image, api.BlockSelector(view["digest"]))
+    result = await view.api.call(api.unblock_image, replace(request, dry_run=False))
     if any(block.repository == view["repository"] for block in result.remaining):
         raise Refusal(409, messages.describe_remaining(result))
     tags = "The History tab of a tag can move it forward again." if result.rolled_back else ""
@@ -62,9 +72,10 @@ def _describe_consumers(result: ImageConsumers | None) -> Iterator[str]:
         yield "Its consumers are hidden, because they need the permission audit."
         return
 
-    count = format_count(len(result.consumers), "client")
-    is_partial = result.is_truncated or result.missing_members or result.hidden_repositories
+    clients = {(one.principal, one.region, one.address, one.client): one for one in result.consumers}
+    count = format_count(len(clients), "client")
+    is_partial = result.is_truncated or result.missing_members or result.lost_members or result.hidden_repositories
     yield f"{'At least ' if is_partial else ''}{count} pulled it in the last {CONSUMER_DAYS} days."
-    for consumer in result.consumers[:MAX_CONSUMERS]:
+    for consumer in list(clients.values())[:MAX_CONSUMERS]:
         client = consumer.client or "an unknown client"
         yield f"From {consumer.address} in {consumer.region}: {consumer.principal}, with {client}."

@@ -15,15 +15,14 @@ from consensus.state.read.view import ReadTxn
 from node.access import Action, Caller
 from node.errors import Conflict
 from node.features.security.admission.kinds import (
-    BLOCK_POLICY_NAME,
     AdmissionPolicy,
     ImageBlock,
     admission_policies,
     block_policy,
 )
 from node.features.security.scanning.signatures import ADMISSION_KIND
-from node.resources.validation import MAX_SPEC_BYTES
-from node.schemas.resources import MANUAL_OWNER
+from node.resources.kinds import MAX_SPEC_BYTES
+from node.schemas.resources import BLOCK_POLICY_NAME, MANUAL_OWNER
 
 
 class PolicyChange(NamedTuple):
@@ -32,6 +31,7 @@ class PolicyChange(NamedTuple):
     project: str
     version: int
     blocks: Sequence[ImageBlock]
+    lifted: Sequence[ImageBlock] = ()
 
     @property
     def name(self) -> str:
@@ -88,7 +88,8 @@ def without_blocks(txn: ReadTxn, caller: Caller, digest: str, repository: str | 
 
         kept = [old for old in policy.blocks if old.digest != digest or repository not in (None, old.repository)]
         if len(kept) < len(policy.blocks):
-            changes.append(PolicyChange(project, _version(txn, name), kept))
+            lifted = [old for old in policy.blocks if old not in kept]
+            changes.append(PolicyChange(project, _version(txn, name), kept, lifted))
     return changes
 
 

@@ -9,6 +9,7 @@ from typing import Any
 import httpx
 import pytest
 
+from chaos.harness.images import digest_of
 from consensus.db import files
 from consensus.state.commands.base import Command, CommandResult
 from consensus.state.commands.manifests import BlockImage
@@ -18,6 +19,7 @@ from node.registry.images import graph
 from tests.node.features.content.history.test_rollback import tags
 from tests.support.access import SecuredNode, binding, headers_of, secured_node
 from tests.support.console.client import Browser, console_node
+from tests.support.gateway.audit import run_command
 from tests.support.gateway.node import CLUSTER_ID
 from tests.support.identity.project_resources import in_project, maintainer_of, projects
 from tests.support.management import Json, ManagedNode, document, managed_node
@@ -291,6 +293,17 @@ async def test_applying_documents_does_not_lift_a_block_silently(api: ManagedNod
     assert "unblocks 2 images" in (await api.client.delete("/resources/AdmissionPolicy/image-blocks")).text
 
 
+async def test_export_can_be_applied_and_pruned_after_another_block(api: ManagedNode, tmp_path: Path) -> None:
+    first, second = await push_versions(api, "ab")
+    await api.apply(*projects("team"))
+    await block(api, first)
+    file = tmp_path / "cluster.yaml"
+    file.write_text((await run_command(api, "export")).stdout)
+    await block(api, second)
+    assert (await run_command(api, "apply", "-f", file, "--owner", "git", "--prune", "--yes")).exit_code == 0
+    assert [bool(await refusal(api, "team/app", image)) for image in (first, second)] == [True, True]
+
+
 async def test_a_deleted_image_can_be_unblocked_to_make_room(api: ManagedNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(policies, "MAX_SPEC_BYTES", 200)
     first, second = await push_versions(api, "ab")
@@ -318,3 +331,49 @@ async def test_a_block_waits_for_the_cluster_version(tmp_path: Path) -> None:
         (bad,) = await push_versions(api, "a")
         response = await api.client.post("/image-blocks", json={"reference": bad, "reason": REASON})
         assert (response.status_code, "blocked_digests" in response.text) == (409, True)
+
+
+@pytest.mark.parametrize("state", ["tagged", "deleted"])
+async def test_the_layers_that_only_blocked_images_have_are_refused(api: ManagedNode, state: str) -> None:
+    scanning = ScanningNode(api)
+    client = api.node.client
+    bad = image_of(b"base", b"secret")
+    await scanning.push("team/app", bad, "v1")
+    await scanning.push("team/app", image_of(b"base"), "v0")
+    secret, base = (f"/v2/team/app/blobs/{digest_of(layer)}" for layer in (b"secret", b"base"))
+    assert (await client.get(secret)).status_code == 200
+    if state == "deleted":
+        (await client.delete(f"/v2/team/app/manifests/{bad.digest}")).raise_for_status()
+
+    await block(api, bad.digest)
+    mount = await client.post(f"/v2/team/copy/blobs/uploads/?mount={digest_of(b'secret')}&from=team/app")
+    responses = [await client.get(secret), mount, await client.get(base), await client.head(secret)]
+    assert [response.status_code for response in responses] == [403, 202, 200, 200]
+
+    await api.post("/image-unblocks", reference=bad.digest)
+    assert (await client.get(secret)).status_code == 200
+
+
+async def test_a_block_names_the_mirrors_and_exits_with_3(api: ManagedNode) -> None:
+    (bad,) = await push_versions(api, "a")
+    for name in ("team", "other"):
+        await api.apply(document("Mirror", name, {"url": f"https://{name}.example", "repositories": [f"{name}/**"]}))
+    result = await run_command(api, "image", "block", bad, "--reason", REASON, "--yes")
+    assert (result.exit_code, "The target of Mirror team may still serve" in result.stdout) == (3, True)
+
+
+async def test_the_console_lifts_only_the_block_of_one_repository(tmp_path: Path) -> None:
+    async with console_node(tmp_path) as node:
+        api = node.admin
+        browser = await Browser(node).log_in(await node.user("root", "admin"))
+        (good,) = await push_versions(api, "b", repository="other/app")
+        for repository in ("staging/app", "prod/app"):
+            (bad,) = await push_versions(api, "a", repository=repository)
+            await block(api, bad, repository=repository, reason=f"bad for {repository}")
+        await block(api, (await push_versions(api, "c", "v2", "other/app"))[0])
+        assert (await api.get("/admissions/other/app", reference=good))["policies"] == []
+
+        question = await browser.submit(f"/ui/images/staging/app@{bad}", "Unblock")
+        assert ("bad for staging/app" in question.text, "prod/app" in question.text) == (True, False)
+        await browser.submit(question, "Unblock")
+        assert [bool(await refusal(api, name, bad)) for name in ("staging/app", "prod/app")] == [False, True]

@@ -278,6 +278,18 @@ class VexStatement(_Value, frozen=True):
         return self.status in ("not_affected", "fixed")
 
 
+type StatementIndex = dict[str, list[VexStatement]]
+
+
+def index_statements(statements: Iterable[VexStatement]) -> StatementIndex:
+    """Group statements by the ids of their vulnerabilities, in upper case."""
+    index: StatementIndex = {}
+    for statement in statements:
+        for vulnerability in statement.vulnerabilities:
+            index.setdefault(vulnerability.upper(), []).append(statement)
+    return index
+
+
 class Claim(_Value, frozen=True):
     """A statement with a valid signature. Everything but `signers` and `identity` comes from the signed payload.
 

@@ -8,12 +8,14 @@ from typing import Annotated
 
 import msgspec
 from msgspec import Meta
+from msgspec.structs import force_setattr
 
 from consensus.errors import DECODE_ERRORS
 from consensus.model.globs import END, TextGlob, without_classes
 from consensus.model.rules import ScopedSpec
 from consensus.model.spec import ResourceSpec, choices_from
 from consensus.system import clock
+from consensus.version import LARGE_VEX_VERSION
 from node.features.security.inspection.model import KeylessSigner, NotationSigner, Pem, VexStatement
 from node.features.security.inspection.signatures.trust import (
     check_notation_signer,
@@ -140,10 +142,13 @@ class Signers(ResourceSpec, frozen=True):
             raise ValueError(f"{field} has an unusable signer: {error}") from error
 
 
+_LARGE_VEX_CHARACTERS = 500_000
+
+
 class VexSource(ScopedSpec, frozen=True):
     """Trusted OpenVEX statements. Admission policies ignore the findings that they declare not affected or fixed."""
 
-    document: Annotated[str, Meta(max_length=500_000, description="An OpenVEX document, as JSON text.")] = ""
+    document: Annotated[str, Meta(max_length=2_000_000, description="An OpenVEX document, as JSON text.")] = ""
     signers: Annotated[
         Signers | None, Meta(description="The signers whose OpenVEX attestations on an image are trusted.")
     ] = None
@@ -154,6 +159,12 @@ class VexSource(ScopedSpec, frozen=True):
         if self.signers:
             self.signers.check("signers")
         self.statements()  # This validates the document.
+        if len(self.document) > _LARGE_VEX_CHARACTERS:  # A third of a published document is indentation.
+            force_setattr(self, "document", msgspec.json.format(self.document, indent=-1))
+
+    def new_values(self) -> dict[str, int]:
+        """See `ResourceSpec.new_values`."""
+        return {"document": LARGE_VEX_VERSION} if len(self.document) > _LARGE_VEX_CHARACTERS else {}
 
     def statements(self) -> tuple[VexStatement, ...]:
         """Return the statements of the document."""
@@ -191,4 +202,12 @@ EXCEPTION = ResourceKind(
     related=(_EXCEPTION_KIND,),
     main_fields=("vulnerabilities", "reason", "expires"),
 )
-VEX_SOURCE = ResourceKind("VexSource", VexSource, title="VEX source", group=KindGroup.SECURITY, max_count=200)
+VEX_SOURCE = ResourceKind(
+    "VexSource",
+    VexSource,
+    title="VEX source",
+    group=KindGroup.SECURITY,
+    max_count=200,
+    max_spec_bytes=900_000,  # It must fit in one command.
+    related=("VexSource",),
+)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Literal
 
 from msgspec.structs import replace
@@ -51,6 +51,7 @@ from node.features.security.scanning.results import (
     verification_job,
 )
 from node.features.security.scanning.settings import ScanSettings
+from node.features.security.scanning.suppression.products import PackageName, parse_package
 from node.features.security.scanning.suppression.vulnerability_exceptions import Suppressions
 from node.registry.images.graph import ManifestReader
 from node.registry.images.manifests import EMPTY_CONFIG, ManifestInfo
@@ -317,7 +318,10 @@ class ReportBuilder:
             self._errors.append(f"manifest {str(part.digest)[:19]} does not match its media types: {check.reason}")
 
     def _add_leaf(self, leaf: ManifestInfo) -> None:
-        suppressions = Suppressions(self._reader, leaf.digest, self._settings, self._now_ms, self._scope)
+        packages = partial(self._packages_of, leaf)
+        suppressions = Suppressions(
+            self._reader, leaf.digest, self._settings, self._now_ms, self._scope, packages=packages
+        )
 
         if leaf.kind == "image":
             findings = self._external_findings(leaf) if self._external_scanner else self._built_in_findings(leaf)
@@ -334,6 +338,11 @@ class ReportBuilder:
             self.awaits_statements = True
         if suppressions.expires_ms:
             self._expire_at(suppressions.expires_ms)
+
+    def _packages_of(self, image: ManifestInfo) -> list[PackageName]:
+        """Return the packages that the built-in scanner has found. External scanners list none."""
+        matched = self._matched.get(image.digest)
+        return list(map(parse_package, matched.urls)) if matched else []
 
     def _built_in_findings(self, image: ManifestInfo) -> Iterator[ScanFinding]:
         scan = self._result(image, JobKind.SCAN, ScanResult)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from copy import copy
-from functools import cache, lru_cache
+from functools import cache, lru_cache, partial
 from typing import NamedTuple
+from urllib.parse import urlsplit
 
 import msgspec
 
 from consensus.model import globs
+from consensus.model.drills import is_for_drills
 from consensus.model.policy import RESIDENCY_KIND
 from consensus.model.projects import NO_PROJECT, project_of
 from consensus.model.resource_index import ResourceIndex
@@ -17,14 +19,15 @@ from consensus.model.rules import SCAN_SETTINGS, RuleIndex
 from consensus.state.commands.scans import FEED_KIND
 from consensus.state.read.view import ReadTxn
 from node.cluster.settings import current_settings
-from node.features.security.inspection.model import VexStatement
+from node.features.security.inspection.model import StatementIndex, index_statements
 from node.features.security.scanning import kinds, queries
 from node.features.security.scanning.kinds import ExternalScanner, VexSource, VulnerabilityException
 from node.features.security.scanning.signatures import ADMISSION_KIND, SIGNER_KINDS, SignersByProject, SignerSet
 from node.registry.checks import is_region_allowed
 
+_UPSTREAM_KIND = "Upstream"
 _OWN_KINDS = (SCAN_SETTINGS, kinds.EXTERNAL_SCANNER.name, kinds.EXCEPTION.name, kinds.VEX_SOURCE.name)
-SETTINGS_KINDS = (*_OWN_KINDS, *SIGNER_KINDS, RESIDENCY_KIND)  # Everything that a report depends on.
+SETTINGS_KINDS = (*_OWN_KINDS, *SIGNER_KINDS, RESIDENCY_KIND, _UPSTREAM_KIND)  # Everything that a report depends on.
 PROJECT_SETTINGS_KINDS = (ADMISSION_KIND, kinds.EXCEPTION.name)  # Those that can belong to a project.
 
 _RECENT_REPOSITORIES = 2  # Each platform of an image asks for the rules of its repository, or of a promotion's target.
@@ -32,9 +35,27 @@ _RECENT_REPOSITORIES = 2  # Each platform of an image asks for the rules of its 
 _SCANNERS = RuleIndex(kinds.EXTERNAL_SCANNER.name, ExternalScanner)
 _EXCEPTIONS = RuleIndex(kinds.EXCEPTION.name, VulnerabilityException)
 _VEX_SOURCES = RuleIndex(kinds.VEX_SOURCE.name, VexSource)
-_VEX_STATEMENTS = ResourceIndex(
-    kinds.VEX_SOURCE.name, lambda stored: cache(msgspec.json.decode(stored.spec, type=VexSource).statements)
-)
+_VEX_STATEMENTS = ResourceIndex(kinds.VEX_SOURCE.name, lambda stored: cache(partial(_index_vex, stored.spec)))
+_UPSTREAMS = ResourceIndex(_UPSTREAM_KIND, lambda stored: msgspec.json.decode(stored.spec, type=_UpstreamNames))
+
+
+def _index_vex(spec: bytes) -> StatementIndex:
+    return index_statements(msgspec.json.decode(spec, type=VexSource).statements())
+
+
+class _UpstreamNames(msgspec.Struct, frozen=True):
+    """The fields of an Upstream that name its images."""
+
+    prefix: str
+    url: str = ""
+    hosts: tuple[str, ...] = ()
+
+    def names_of(self, repository: str) -> list[str]:
+        prefix = f"{self.prefix}/" if self.prefix else ""
+        host = urlsplit(self.url).netloc.lower()
+        aliases = ("docker.io", "index.docker.io") if f".{host}".endswith(".docker.io") else ()
+        hosts = (host, *aliases, *self.hosts) if repository.startswith(prefix) else ()
+        return [f"{name}/{repository.removeprefix(prefix)}" for name in hosts]
 
 
 class NamedScanner(NamedTuple):
@@ -53,7 +74,8 @@ class ScanSettings:
         self._omits_project_exceptions = False
         self.vex = txn.indexed(_VEX_SOURCES)
         statements = txn.indexed(_VEX_STATEMENTS).all
-        self.statements: Callable[[str], tuple[VexStatement, ...]] = lambda name: statements[name]()
+        self.statements: Callable[[str], StatementIndex] = lambda name: statements[name]()
+        self._upstreams = txn.indexed(_UPSTREAMS).all
         self.policy_version = txn.kind_mod_index(SCAN_SETTINGS)
         self.signers = SignersByProject(txn)
         self.trust = self.signers.of(NO_PROJECT)
@@ -95,6 +117,10 @@ class ScanSettings:
             return exceptions
         return {name: exception for name, exception in exceptions.items() if "/" not in name}
 
+    def upstream_names(self, repository: str) -> frozenset[str]:
+        """Return the names, with their hosts, that a repository of the cache has at its upstream."""
+        return frozenset(name for upstream in self._upstreams.values() for name in upstream.names_of(repository))
+
     def without_project_exceptions(self) -> ScanSettings:
         """Return the settings in which only cluster-wide vulnerability exceptions count."""
         settings = copy(self)
@@ -104,8 +130,8 @@ class ScanSettings:
     def scans_on_push(self, repository: str) -> bool:
         """Return whether the built-in scanner scans the repository's images without being asked."""
         selected = self.policy.repositories
-        if selected is None:
-            return self._has_feeds
+        if selected is None:  # The layers of a drill's images are random bytes.
+            return self._has_feeds and not is_for_drills(repository)
         return bool(selected) and globs.matches(selected, repository)
 
     def scanner_of(self, repository: str) -> NamedScanner | None:

@@ -9,7 +9,10 @@ from urllib.parse import unquote
 
 from packageurl import PackageURL
 
+from node.features.security.inspection.model import VexStatement
+
 _IMAGE_TYPES = ("oci", "docker")
+_GO_VERSION_PREFIX = re.compile("^(?:v|go)")
 
 
 class PackageName(NamedTuple):
@@ -32,6 +35,13 @@ def parse_package(url: str) -> PackageName:
         separator = ":" if parsed.type == "maven" else "/"
         name = f"{parsed.namespace}{separator}{name}"
     return PackageName(parsed.type, name, parsed.version or "")
+
+
+def has_version(package: PackageName, version: str) -> bool:
+    """Return whether a package has a version. Tools write that of Go's library as v1.27.5, go1.27.5 or 1.27.5."""
+    if package.type == "golang":
+        return _GO_VERSION_PREFIX.sub("", package.version) == _GO_VERSION_PREFIX.sub("", version)
+    return package.version == version
 
 
 @lru_cache(maxsize=8192)
@@ -63,3 +73,25 @@ def names_repository(product: str, repository: str) -> bool:
     """Return whether the product of a VEX statement stands for all images of a repository, as `pkg:oci/app` does."""
     parsed = parse_package(product)
     return parsed.type in _IMAGE_TYPES and not parsed.version and f"/{repository}".endswith(f"/{parsed.name}")
+
+
+def can_match(statement: VexStatement) -> bool:
+    """Return whether a statement of a document can apply to any finding."""
+    has_subcomponent = any(parse_package(subcomponent).type for subcomponent in statement.subcomponents)
+    if statement.subcomponents and not has_subcomponent:
+        return False
+    return any(_can_match_product(product, clears=statement.clears) for product in statement.products)
+
+
+def _can_match_product(product: str, *, clears: bool) -> bool:
+    version = image_version(product)
+    if version is None:
+        return bool(parse_package(product).type)
+    if version:
+        return version.startswith(("sha256:", "sha512:"))
+    return not (clears and "tag" in qualifiers_of(product))
+
+
+def qualifiers_of(url: str) -> dict[str, str]:
+    """Return the qualifiers of a valid package URL."""
+    return PackageURL.from_string(url).to_dict()["qualifiers"] or {}

@@ -82,6 +82,7 @@ def summarize(report: DrillReport) -> DrillSummary:
         faults=tuple(map(_summarize_fault, report.faults[:MAX_FAULTS])),
         errors=tuple(_without_hooks(error, report)[:MAX_ERROR_LENGTH] for error in report.errors[:MAX_ERRORS]),
         file_digest=str(digest_of(_json(report).encode())),
+        uses_dns="global_url" in report.target,
     )
 
 

@@ -42,6 +42,8 @@ def plan_summary(plan: DrillPlan, target: Target) -> dict[str, str]:
     """Return the facts about the cluster that a report records."""
     releases = ", ".join(sorted({member.release for member in plan.cluster.members}))
     cluster = {"kind": target.kind, "name": target.name, "cluster_id": plan.cluster.cluster_id}
+    if global_url := plan.sites[0].global_url:
+        cluster["global_url"] = global_url
     return cluster | {"release": releases, "routing": plan.routing}
 
 

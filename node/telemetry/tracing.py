@@ -57,7 +57,7 @@ def export_spans(process: str, config: Config) -> Iterator[None]:
         return
 
     from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
-    from opentelemetry.sdk.resources import Resource
+    from opentelemetry.sdk.resources import OTELResourceDetector, Resource
     from opentelemetry.sdk.trace import TracerProvider
     from opentelemetry.sdk.trace.export import BatchSpanProcessor
     from opentelemetry.sdk.trace.sampling import ALWAYS_ON
@@ -70,7 +70,7 @@ def export_spans(process: str, config: Config) -> Iterator[None]:
         yield
         return
 
-    resource = Resource.create(_resource_attributes(process, config))
+    resource = Resource.create(_resource_attributes(process, config)).merge(OTELResourceDetector().detect())
     provider = TracerProvider(ALWAYS_ON, resource, shutdown_on_exit=False)
     provider.add_span_processor(BatchSpanProcessor(exporter, max_queue_size=QUEUE_SPANS))
 

@@ -165,6 +165,8 @@ def test_figures_that_an_aborted_drill_has_not_measured_are_null(tmp_path: Path,
     assert "None" not in (tmp_path / "report.html").read_text()
 
     summary = summarize(report)
+    through_dns = msgspec.structs.replace(report, target={"global_url": "https://registry.example"})
+    assert (summary.uses_dns, summarize(through_dns).uses_dns) == (False, True)
     assert {summary.pull_rto_seconds, summary.push_rto_seconds, summary.rpo_seconds, summary.lost_tags} == {None}
     assert summary.file_digest == f"sha256:{hashlib.sha256(content).hexdigest()}"
 

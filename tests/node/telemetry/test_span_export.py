@@ -75,3 +75,10 @@ def test_silent_collector_delays_neither_requests_nor_shutdown(monkeypatch: pyte
             while connection.recv(65536):
                 pass
     assert tracing.settings.tracer is None
+
+
+def test_standard_variable_names_the_service(monkeypatch) -> None:
+    monkeypatch.setenv("OTEL_SERVICE_NAME", "registry-prod")
+    with otlp_collector() as (url, received), export_spans("gateway-0", config(url)):
+        RequestObserver("gateway-0", TelemetryConfig(access_log=False))(request(404))
+    assert received[0].attributes["service.name"] == "registry-prod"

@@ -194,7 +194,11 @@ def _follows(previous: AuditRecord, event: AuditRecord) -> bool:
         origin = (event.principal, event.address, event.region)
         subject = (event.repository, event.tag, event.digest, event.previous, event.resource)
         cause = (event.detail, event.other_repository, encode_changes(event.changes))
-        formats: list[tuple[object, ...]] = [(*head, *origin, *subject, *cause)]
+        without_key = (*head, *origin, *subject, *cause)
+        formats: list[tuple[object, ...]] = [(*without_key, event.key)]
+        # The hashes of 1.0.0rc3 do not cover the key. With a separator, an added key could pass for one of those.
+        if not (event.key and _has_separator(without_key)):
+            formats.append(without_key)
         if _fits_short_format(event, (*head, *origin, *subject)):
             formats.append((*head, *origin, *subject, event.detail))
         return any(chain_hash(bytes.fromhex(previous.hash), fields).hex() == event.hash for fields in formats)
@@ -207,5 +211,9 @@ def _fits_short_format(event: AuditRecord, other_fields: tuple[object, ...]) -> 
     Such an event has no `changes`, and a conversion has taken its `other_repository` from the end of `detail`. No field
     may have the separator, or the two last fields of a newer event could be moved into it.
     """
-    has_separator = any("\n" in str(field) for field in (*other_fields, event.detail))
+    has_separator = _has_separator((*other_fields, event.detail))
     return not (has_separator or event.changes) and event.other_repository in ("", event.detail.rpartition(" ")[2])
+
+
+def _has_separator(fields: tuple[object, ...]) -> bool:
+    return any("\n" in str(field) for field in fields)

@@ -7,10 +7,11 @@ not a reason for another checkpoint.
 from __future__ import annotations
 
 import base64
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
+from itertools import pairwise
 
 import msgspec
 from cryptography.exceptions import InvalidSignature
@@ -156,6 +157,8 @@ async def sign_head(read_local: LocalReader, private: Ed25519PrivateKey) -> Audi
     """Verify the events since the newest stored checkpoint, and sign the last one. Raises ChainBroken."""
     stored = await read_local(stored_checkpoints)
     head = await _verify_since(read_local, next(reversed(stored.values()), None))
+    if _public(private) in (await read_local(_public_keys))[:-1]:
+        raise Conflict("the key that signs the audit trail has just been replaced; retry")
     checkpoint = await read_local(partial(_unsigned_checkpoint, head, _public(private)))
     signature = base64.b64encode(private.sign(checkpoint.signed_text())).decode()
     return msgspec.structs.replace(checkpoint, signature=signature)
@@ -179,6 +182,31 @@ def signed_hashes(checkpoints: Sequence[AuditCheckpoint], keys: Collection[str])
         if hashes.setdefault(checkpoint.cursor, checkpoint.hash) != checkpoint.hash:
             raise ChainBroken(f"two checkpoints of event {checkpoint.cursor} state different hashes")
     return hashes
+
+
+def verify_key_periods(
+    checkpoints: Sequence[AuditCheckpoint], keys: Sequence[str], key_events: Mapping[str, int], anchor: int
+) -> None:
+    """Check that no key has signed an event after its replacement. The disk of a removed member has the old key.
+
+    `keys` are oldest first. `key_events` has the cursor of the event that added each, unless that has been trimmed.
+
+    Raises:
+        ChainBroken: a replaced key has signed a later event.
+    """
+    replaced_at = {old: key_events.get(new, anchor) for old, new in pairwise(keys)}
+    for checkpoint in checkpoints:
+        if checkpoint.cursor > replaced_at.get(checkpoint.key, checkpoint.cursor):
+            raise ChainBroken(
+                f"checkpoint {checkpoint.cursor} was signed with the key {checkpoint.key}, which was replaced by "
+                f"event {replaced_at[checkpoint.key]}"
+            )
+
+
+def new_key(txn: ReadTxn, since_ms: int) -> str:
+    """Return the public key that has replaced another since a Unix time, or an empty text."""
+    signers = _by_age(txn, AUDIT_KEYS.name)
+    return signers[-1].name if len(signers) > 1 and signers[-1].time_ms >= since_ms else ""
 
 
 def verify_trimming(checkpoints: Sequence[AuditCheckpoint], anchor: int, last: int, policy_change: int) -> None:

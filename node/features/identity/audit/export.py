@@ -7,6 +7,7 @@ the collector has accepted the records before it, so each record is sent at leas
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import datetime
@@ -30,12 +31,19 @@ from node.metadata.jobs import report_problem
 from node.metadata.watch import EVENTS
 from node.outbound import OutboundError, unguarded_client
 from node.telemetry.audit import AUDIT_DIRECTORY, CATEGORIES, AuditRecord
+from node.units import format_count
 
 BATCH_SECONDS = 1.0  # How long records accumulate before they are sent.
 TIMEOUT_SECONDS = 10.0
 DISABLED_SECONDS = 3600.0  # How long a leader without an endpoint keeps the events for a leader that has one.
 BATCH_SIZE = 1000
 BATCH_BYTES = 512 * 1024
+MAX_RESPONSE_BYTES = 64 * 1024
+REJECTION_SECONDS = 86400.0  # How long the check `jobs` warns of records that the collector has rejected.
+
+_NOT_ACCEPTED = "the collector at audit.otlp_endpoint did not accept the records"
+
+log = logging.getLogger(__name__)
 
 _Logs = Mapping[str, AuditRecord | AuditCheckpoint]  # The keys are unique ids, with which duplicates can be dropped.
 
@@ -104,9 +112,29 @@ def _next_events(controller: str, txn: ReadTxn) -> tuple[_Logs, int, bool]:
 
 
 async def _send(context: ControllerContext, logs: _Logs) -> None:
-    """Send records to the collector. Unless it accepts them, wait for its Retry-After and raise ConnectionError."""
+    """Send records to the collector, and report those that it rejects for good. Raises ConnectionError.
+
+    OTLP forbids repeating a request after 400. A wrong address can answer with 400 too, so records are given up only
+    if the collector accepts an empty request.
+    """
     if not logs:
         return
+    if await _post(context, logs):
+        return
+    if not await _post(context, {}):
+        raise ConnectionError(f"{_NOT_ACCEPTED}: status 400")
+
+    if len(logs) == 1:
+        _report_rejected(context, f"the record {next(iter(logs))}, with status 400")
+        return
+    items = list(logs.items())
+    middle = len(items) // 2
+    await _send(context, dict(items[:middle]))
+    await _send(context, dict(items[middle:]))
+
+
+async def _post(context: ControllerContext, logs: _Logs) -> bool:
+    """Send one request, and return False after 400. After any other refusal, wait for its Retry-After and raise."""
     import aiohttp
 
     config = context.config
@@ -120,20 +148,39 @@ async def _send(context: ControllerContext, logs: _Logs) -> None:
             unguarded_client() as client,
             client.post(url, data=body, headers=headers, timeout=timeout, allow_redirects=False) as response,
         ):
-            problem = "" if 200 <= response.status < 300 else f"status {response.status}"
+            if 200 <= response.status < 300:
+                _check_partial_success(context, await response.content.read(MAX_RESPONSE_BYTES))
+                return True
+            if response.status == 400:
+                return False
+            problem = f"status {response.status}"
             pause_seconds = retry_after_seconds(response.headers)
     except OutboundError as error:
         problem = str(error)
     except (aiohttp.ClientError, TimeoutError) as error:
         problem = type(error).__name__  # The message could contain a password from the URL.
-    if not problem:
-        return
 
-    reason = f"the collector at audit.otlp_endpoint did not accept the records: {problem}"
+    reason = f"{_NOT_ACCEPTED}: {problem}"
     if pause_seconds:
         report_problem(context.name, reason, pause_seconds)
         await asyncio.sleep(pause_seconds)
     raise ConnectionError(reason)
+
+
+def _check_partial_success(context: ControllerContext, body: bytes) -> None:
+    from google.protobuf.message import DecodeError
+    from opentelemetry.proto.collector.logs.v1.logs_service_pb2 import ExportLogsServiceResponse
+
+    with suppress(DecodeError):  # Some collectors answer with a text.
+        partial_success = ExportLogsServiceResponse.FromString(body).partial_success
+        if count := partial_success.rejected_log_records:
+            _report_rejected(context, f"{format_count(count, 'record')}: {partial_success.error_message[:200]}")
+
+
+def _report_rejected(context: ControllerContext, records: str) -> None:
+    reason = f"the collector at audit.otlp_endpoint has rejected {records}. `meridian audit list` still has them"
+    log.error("audit_export_rejected", extra={"reason": reason})
+    report_problem(context.name, reason, REJECTION_SECONDS)
 
 
 def _encode(config: Config, logs: _Logs) -> bytes:
@@ -157,5 +204,5 @@ def _encode(config: Config, logs: _Logs) -> bytes:
     return bytes(request.SerializeToString())
 
 
-FILE_CONTROLLER = Controller("audit-file-export", export_files, on_every_member=True)
-EVENT_CONTROLLER = Controller("audit-event-export", export_events)
+FILE_CONTROLLER = Controller("audit-file-export", export_files, on_every_member=True, writes_elsewhere=True)
+EVENT_CONTROLLER = Controller("audit-event-export", export_events, writes_elsewhere=True)

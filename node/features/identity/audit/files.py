@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import product
 from pathlib import Path
 from typing import Annotated, BinaryIO, NamedTuple
 
@@ -13,8 +14,12 @@ from msgspec import Meta
 
 from consensus.errors import DECODE_ERRORS
 from consensus.state.commands.base import MAX_TIME_MS
+from consensus.state.commands.usage import DAY_MS
 from consensus.system import clock
+from node.cluster.former_members import former_members
+from node.features.identity.pulls.queries import CONSUMER_DAYS
 from node.management.controllers import Controller, ControllerContext
+from node.replicator.incoming import USAGE_FILE
 from node.schemas.base import Schema
 from node.telemetry.audit import AUDIT_DIRECTORY, CATEGORIES, AuditRecord, audit_files
 from node.telemetry.logs import timestamp
@@ -135,13 +140,19 @@ def _skip_older(stream: BinaryIO, start: int, stop: int, time: str) -> int:
 
 
 async def expire_files(context: ControllerContext) -> None:
-    """Delete the audit files whose last record is older than `audit.max_age_seconds`."""
+    """Delete the audit files whose last record is older than `audit.max_age_seconds`, and old consumers too."""
     config = context.config
 
     def expired() -> Iterator[Path]:
         now_ms = clock.cluster_ms()
-        for category in CATEGORIES:
-            for file in audit_files(config.data / AUDIT_DIRECTORY / category):
+        formers = [former.directory for former in former_members(config.data)]
+        for directory in formers:
+            consumers = directory / USAGE_FILE
+            with suppress(FileNotFoundError):
+                if 1000 * consumers.stat().st_mtime < now_ms - CONSUMER_DAYS * DAY_MS:
+                    yield consumers
+        for root, category in product((config.data, *formers), CATEGORIES):
+            for file in audit_files(root / AUDIT_DIRECTORY / category):
                 with suppress(FileNotFoundError):
                     written_ms = 1000 * file.stat().st_mtime
                     if written_ms < now_ms - 1000 * config.audit.max_age_seconds:

@@ -32,6 +32,7 @@ from node.access import ALL_REPOSITORIES, Action
 from node.auth.state import EXTERNAL_USER
 from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import UnreachableMember
+from node.cluster.former_members import former_members, record_gaps
 from node.cluster.this_member import ThisMember
 from node.errors import InvalidRequest, Problem
 from node.features.content.resources.visibility import may_read_values
@@ -41,7 +42,7 @@ from node.features.identity.audit.files import MAX_DELAY_MS, START, AuditScan, P
 from node.features.identity.audit.queries import ChangeFilter, cursor_range, read_changes, search_changes
 from node.management.operation import operation
 from node.management.services import Services
-from node.schemas.api import MAX_PAGE_SIZE, ApiRequest, Limit
+from node.schemas.api import MAX_PAGE_SIZE, ApiRequest, Limit, Time
 from node.schemas.base import Schema
 from node.schemas.images import DIGEST_PREFIX_PATTERN
 from node.telemetry.audit import AUDIT_DIRECTORY, CATEGORIES, AuditRecord
@@ -85,11 +86,13 @@ class AuditPage(Schema, frozen=True):
 
     Attributes:
         unreachable: The members whose records are missing so far, with the reasons. The next page tries them again.
+        lost: The members whose records are missing for good, with the times of their removal.
     """
 
     items: tuple[AuditRecord, ...]
     next: str | None
     unreachable: dict[str, str]
+    lost: dict[str, Time] = {}  # noqa: RUF012
 
 
 class AuditSearch(Schema, frozen=True, kw_only=True):
@@ -158,17 +161,23 @@ async def audit_requests(context: MemberContext, search: AuditSearch) -> MemberA
 
     def scan() -> MemberAuditScans:
         member = context.this_member.member
-        root = context.this_member.state_dir.parent / AUDIT_DIRECTORY
+        data_dir = context.this_member.state_dir.parent
+        sources = {}  # The directory of each, and the member that the ids of its records name.
+        for former in former_members(data_dir):
+            for directory in sorted((former.directory / AUDIT_DIRECTORY).glob("*")):
+                sources[f"{former.directory.name}/{directory.name}"] = directory, former.directory.name
+        sources |= {category: (data_dir / AUDIT_DIRECTORY / category, member) for category in CATEGORIES}
+
         scans = {}
         remaining_bytes = MAX_REPLY_BYTES
-        for number, category in enumerate(CATEGORIES, 1):
-            is_last = number == len(CATEGORIES)
+        for number, (name, (directory, writer)) in enumerate(sources.items(), 1):
+            is_last = number == len(sources)
             max_bytes = remaining_bytes if is_last else remaining_bytes // 2
-            position = search.position_in(member, category)
-            scans[category] = scan_files(
-                root / category, member, position, max_bytes, select=search.matches, times_ms=search.times_ms
+            position = search.position_in(member, name)
+            scans[name] = scan_files(
+                directory, writer, position, max_bytes, select=search.matches, times_ms=search.times_ms
             )
-            remaining_bytes -= len(msgspec.json.encode(scans[category]))
+            remaining_bytes -= len(msgspec.json.encode(scans[name]))
         return MemberAuditScans(member=member, region=context.this_member.region, scans=scans)
 
     return await asyncio.to_thread(scan)
@@ -221,7 +230,10 @@ async def list_audit_records(services: Services, query: AuditQuery) -> AuditPage
 
     oldest = _take_oldest(list(scans.values()), query.limit)
     records = tuple(map(redact, oldest))
-    return AuditPage(items=records, next=_next_cursor(cursor, scans), unreachable=unreachable)
+    expired_ms = clock.cluster_ms() - int(1000 * services.config.audit.max_age_seconds)
+    gaps = await services.read_local(partial(record_gaps, since_ms=max(since_ms, expired_ms)))
+    lost = {} if query.resource else {gap.member: timestamp(gap.until_ms) for gap in gaps}
+    return AuditPage(items=records, next=_next_cursor(cursor, scans), unreachable=unreachable, lost=lost)
 
 
 def _repositories_of(record: AuditRecord) -> str:

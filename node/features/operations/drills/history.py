@@ -26,6 +26,7 @@ class HistoryRow(Schema, frozen=True, kw_only=True):
         region: The regions of the faults, separated by commas.
         passed: The verdict, or null if the run was skipped or is still running.
         reason: Why the run was skipped or has not passed, or "".
+        uses_dns: Whether the recovery times include DNS, if that is known.
     """
 
     id: str
@@ -42,6 +43,7 @@ class HistoryRow(Schema, frozen=True, kw_only=True):
     rpo_seconds: float | None
     lost_tags: int | None
     reason: str
+    uses_dns: bool | None = None
 
 
 class Mark(NamedTuple):
@@ -89,6 +91,7 @@ def history_row(run: DrillRun) -> HistoryRow:
         rpo_seconds=report.rpo_seconds if report else None,
         lost_tags=report.lost_tags if report else None,
         reason=reason_of(run),
+        uses_dns=report.uses_dns if report else None,
     )
 
 

@@ -66,6 +66,7 @@ class DrillSummary(Schema, frozen=True):
         errors: The reasons why the drill did not complete.
         rpo_seconds: How long before its fault the oldest unavailable push was acknowledged.
         file_digest: The digest of the runner's `report.json`. Runners of earlier releases send none.
+        uses_dns: Whether the probes resolved the cluster's name, so that the recovery times include DNS.
     """
 
     drill: _Label
@@ -82,6 +83,7 @@ class DrillSummary(Schema, frozen=True):
     errors: Annotated[tuple[Annotated[str, Meta(max_length=MAX_ERROR_LENGTH)], ...], Meta(max_length=MAX_ERRORS)]
     rpo_seconds: _Seconds | None = None
     file_digest: Annotated[str, Meta(pattern=rf"^sha256:[0-9a-f]{{64}}{END}")] | None = None
+    uses_dns: bool | None = None
 
     def __post_init__(self) -> None:
         try:

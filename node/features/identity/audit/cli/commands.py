@@ -134,6 +134,8 @@ def _records(client: ApiClient, filters: dict[str, object]) -> Iterator[AuditRec
         yield from page.items
     for member, reason in page.unreachable.items():
         warn(f"the records of member {member} are missing, because it is unreachable: {reason}")
+    for member, time in page.lost.items():
+        warn(f"the records of requests at member {member} are missing, because it was lost and removed at {time}")
     if page.unreachable:
         sys.exit(NOT_READY)
 

@@ -18,11 +18,13 @@ from node.client.output import warn
 from node.errors import ChainBroken, Gone
 from node.features.identity.audit.chain import as_anchor, verify_chain
 from node.features.identity.audit.checkpoints import (
+    AUDIT_KEYS,
     CHECKPOINTS,
     AuditCheckpoint,
     AuditCheckpoints,
     list_checkpoints,
     signed_hashes,
+    verify_key_periods,
     verify_trimming,
 )
 from node.features.identity.audit.cli.members import MemberCopy, compare_ends, compare_hashes
@@ -146,6 +148,7 @@ def _verify_copy(
     unsigned = 0
     policy_change = 0
     stored = 0
+    key_events: dict[str, int] = {}
 
     def counted() -> Iterator[AuditRecord]:
         nonlocal unsigned, policy_change, stored
@@ -155,6 +158,8 @@ def _verify_copy(
             # A member may have newer events than the header. In a file, anyone can append events that are not signed.
             if _stores_checkpoint(record) and (is_export or record.cursor <= header.latest):
                 stored = record.cursor
+            if record.resource.startswith(f"{AUDIT_KEYS.name}/"):
+                key_events.setdefault(record.resource.partition("/")[2], record.cursor)
             changes_policy = record.resource.startswith((f"{SETTINGS_KIND}/", "HistoryPolicy/"))  # That of 1.0.0rc1.
             if changes_policy and (record.cursor <= covered or not is_export):
                 policy_change = record.cursor
@@ -167,6 +172,7 @@ def _verify_copy(
     if stored and not header.checkpoints:
         raise ChainBroken(f"the checkpoints were removed: event {stored} stored one, but none exists")
 
+    verify_key_periods([*header.checkpoints, *outside], header.keys, key_events, anchor.cursor)
     verify_trimming([*header.checkpoints, *outside], anchor.cursor, last, policy_change)
 
     trusted_cursors = [checkpoint.cursor for checkpoint in outside] or list(signed)

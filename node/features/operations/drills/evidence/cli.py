@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from datetime import datetime
 from itertools import takewhile
@@ -23,6 +23,7 @@ from node.features.operations.drills.history import HistoryRow, history_row
 from node.units import format_count, format_duration
 
 _FILE_NAME = re.compile(rf"({REPORTS_DIRECTORY}/)?[0-9A-Za-z][0-9A-Za-z.-]*")
+MAX_FILE_BYTES = 256 * 1024 * 1024
 _FILE_MANAGER_FILES = (".DS_Store", "Thumbs.db", "desktop.ini")  # Opening a directory can create them.
 _PUBLIC_KEY = re.compile(r"[0-9a-f]{64}")
 _SINCE_HELP = "The start of the period: a duration ago such as 90d, or an RFC 3339 time."
@@ -138,15 +139,38 @@ def _export(since: datetime | None, directory: Path, keys: Sequence[str]) -> Non
         )
 
 
+class _LazyFiles(Mapping[str, bytes]):
+    """Files that are read only when they are needed. One that the evidence does not list may have any size."""
+
+    def __init__(self, paths: Mapping[str, Path]) -> None:
+        self._paths = paths
+
+    def __getitem__(self, name: str) -> bytes:
+        with self._paths[name].open("rb") as file:
+            content = file.read(MAX_FILE_BYTES + 1)
+        if len(content) > MAX_FILE_BYTES:
+            raise ChainBroken(f"{name} was altered: it is larger than any file of evidence")
+        return content
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._paths
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._paths)
+
+    def __len__(self) -> int:
+        return len(self._paths)
+
+
 def _verify(directory: Path, keys: Sequence[str]) -> None:
-    files = {}
+    paths = {}
     for path in directory.rglob("*"):
         name = path.relative_to(directory).as_posix()
         if path.name in _FILE_MANAGER_FILES and path.is_file():
             warn(printable(f"{name} is not part of the evidence, and was ignored. File managers create such files."))
         elif path.is_file():
-            files[name] = path.read_bytes()
-    verified = _checked(files, keys, str(directory))
+            paths[name] = path
+    verified = _checked(_LazyFiles(paths), keys, str(directory))
 
     click.echo(f"{directory} is intact: {_describe(verified)}")
     key = verified.checkpoint.key

@@ -234,4 +234,6 @@ def _skipping(txn: ReadTxn, schedule: Schedule) -> Command:
     return replace(command, together_with=replace(command.together_with, writes=(write,)))
 
 
-CONTROLLER = Controller("drill-schedule", DrillScheduleJob.run, since=SCHEDULED_DRILLS_VERSION, needs_store=False)
+CONTROLLER = Controller(
+    "drill-schedule", DrillScheduleJob.run, since=SCHEDULED_DRILLS_VERSION, needs_store=False, writes_elsewhere=True
+)

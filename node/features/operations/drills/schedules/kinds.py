@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from datetime import datetime
 from typing import Annotated
-from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, reset_tzpath
 
 import msgspec
 from cronsim import CronSim, CronSimError
@@ -20,10 +20,12 @@ from consensus.system import clock
 from consensus.version import SCHEDULED_DRILLS_VERSION
 from node.features.operations.drills.process import ProbeDns
 from node.features.operations.drills.start import SCENARIOS
-from node.resources.kinds import KindGroup, ResourceKind, Review
+from node.resources.kinds import InvalidField, KindGroup, ResourceKind, Review
 from node.schemas.resources import StateSource
 
 _CRON_FORMAT = 'five fields of cron (minute, hour, day, month and weekday), such as "0 3 * * 2"'
+
+reset_tzpath([])  # Use only the package tzdata, because the systems of two members can have different rules.
 
 
 class DrillSchedule(ResourceSpec, frozen=True):
@@ -103,6 +105,16 @@ class DrillSchedule(ResourceSpec, frozen=True):
         """Return a Unix time in the schedule's time zone, such as "Tue 2027-01-05 03:00 CET"."""
         return datetime.fromtimestamp(time_ms / 1000, ZoneInfo(self.time_zone)).strftime("%a %Y-%m-%d %H:%M %Z")
 
+    def check_days(self) -> None:
+        """Raise InvalidField if both the day and the weekday are restricted. Cron then runs when either one matches."""
+        _, _, day, _, weekday = self.schedule.split()
+        if not (day.startswith("*") or weekday.startswith("*")):
+            raise InvalidField(
+                "schedule",
+                f"schedule would run on the days {day} and also on the weekdays {weekday}. Write * for one of them. "
+                'The first Tuesday of a month is "0 3 * * 2#1"',
+            )
+
     def regions_among(self, existing: Collection[str]) -> list[str]:
         """Return those of the cluster's regions that the schedule drills, in its order."""
         return [region for region in self.regions or sorted(existing) if region in existing]
@@ -128,6 +140,7 @@ async def _describe_runs(review: Review) -> None:
     existing = await review.this_member.read_local(drillable_regions)
     for kind, name, stored in sorted(set(review.after) - set(review.before)):
         spec = msgspec.json.decode(stored, type=DrillSchedule)
+        spec.check_days()  # A stored schedule that fails this check must still open.
         regions = spec.regions_among(existing)
         targets = f" on {', '.join(regions)} in turn" if regions else ""
         next_run = spec.format_time(spec.next_time_ms(clock.cluster_ms()))

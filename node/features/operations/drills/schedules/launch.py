@@ -163,5 +163,11 @@ async def _find_blob_at_risk(services: Services, region: str, last_id: int) -> B
 
 
 def _load_blobs_that_need_copies(layout: Layout, ids: Sequence[int], txn: ReadTxn) -> list[Blob]:
-    blobs = load_blobs(txn, ids)
+    """Leave out the blobs that a residency rule keeps from every other store. No wait gives them a second copy."""
+
+    def has_other_store(blob: Blob) -> bool:
+        others = [member for member in layout.staying if member.store not in blob.stores]
+        return any(not layout.exclusion(member, blob.repositories) for member in others)
+
+    blobs = filter(has_other_store, load_blobs(txn, ids))
     return [blob for blob in blobs if plan_copies(layout, blob.stores, blob.repositories).wanted >= SAFE_COPIES]

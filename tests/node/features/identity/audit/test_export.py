@@ -15,7 +15,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
-from opentelemetry.proto.collector.logs.v1.logs_service_pb2 import ExportLogsServiceRequest
+from opentelemetry.proto.collector.logs.v1.logs_service_pb2 import ExportLogsServiceRequest, ExportLogsServiceResponse
 
 from consensus.state.commands.events import SaveCursor
 from consensus.state.read.events import controller_cursor
@@ -35,16 +35,20 @@ class Collector:
     def __init__(self) -> None:
         self.status = 200
         self.headers: dict[str, str] = {}
+        self.body = b""
+        self.bad_text = b""  # A request that contains it gets 400.
         self.logs: list[tuple[str, str, Any]] = []
 
     async def handle(self, request: web.BaseRequest) -> web.Response:
         assert (request.path, request.content_type) == ("/v1/logs", "application/x-protobuf")
+        if self.bad_text and self.bad_text in await request.read():
+            return web.Response(status=400)
         (source,) = ExportLogsServiceRequest.FromString(await request.read()).resource_logs
         assert [each.value.string_value for each in source.resource.attributes] == ["meridian", "eu-1"]
         for log in source.scope_logs[0].log_records if self.status == 200 else ():
             assert log.time_unix_nano > 10**18
             self.logs.append((log.event_name, log.attributes[0].value.string_value, json.loads(log.body.string_value)))
-        return web.Response(status=self.status, headers=self.headers)
+        return web.Response(status=self.status, headers=self.headers, body=self.body)
 
 
 @pytest.fixture
@@ -110,6 +114,38 @@ async def test_events_and_checkpoints_are_sent_across_an_outage(api: ManagedNode
         await until(lambda: saved_cursor(api) == 5)
     assert [body for _, _, body in collector.logs] == [*await api.items("/audit/records"), checkpoint]
     assert collector.logs[-1][0] == "checkpoint.signed"
+
+
+async def test_record_that_the_collector_rejects_is_reported_and_stops_no_other(
+    api: ManagedNode, collector: Collector, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(export, "report_problem", report := Mock())
+    monkeypatch.setattr(export, "BATCH_BYTES", 100_000)
+    context = controller_context(api)
+    record(api.services.config, *[(AuditType.BLOB_PULLED, name, "app") for name in ("a", "b", "mallory", "c")])
+    collector.status = 400
+    with pytest.raises(ConnectionError, match=r"status 400$"):  # It refuses everything, so nothing is given up.
+        await export.export_files(context)
+    report.assert_not_called()
+
+    collector.status = 200
+    collector.bad_text = b"mallory"
+    async with running(export.export_files, context):
+        await until((api.services.config.data / "audit/exported").exists)
+    assert [body["principal"] for _, _, body in collector.logs] == [*"abc"]
+    assert report.call_count == 1
+
+
+async def test_partial_success_is_reported(
+    api: ManagedNode, collector: Collector, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(export, "report_problem", report := Mock())
+    partial_success = {"rejected_log_records": 2, "error_message": "too old"}
+    collector.body = ExportLogsServiceResponse(partial_success=partial_success).SerializeToString()
+    await api.node.push_image("team/app", "v1")
+    async with running(export.export_events, controller_context(api)):
+        await until(lambda: saved_cursor(api) == 2)
+    assert "has rejected 2 records: too old" in report.call_args.args[1]
 
 
 async def test_export_waits_as_long_as_the_collector_asks(

@@ -6,9 +6,10 @@ import asyncio
 import json
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -22,8 +23,10 @@ from consensus.system import clock, sqlite
 from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember
 from node.config.schema import AuthConfig, Config, NodeConfig
+from node.errors import ChainBroken
 from node.features.content.history.trimming import plan_trim
 from node.features.identity.audit import chain, checkpoints
+from node.features.identity.audit.checkpoints import verify_key_periods
 from node.features.identity.audit.cli import members
 from node.telemetry.audit import AuditType
 from replication.peers.messages import PeerRequest, PeerResponse
@@ -76,9 +79,10 @@ def rewrite_history(api: ManagedNode) -> None:
     """Change the actor of event 2, and recompute all hashes."""
     previous, script = bytes(32), "UPDATE events SET actor = 'x' WHERE cursor = 2;"
     changes = api.services.state.read_blocking(lambda txn: dict(txn.query("SELECT cursor, changes FROM events")))
+    keys = api.services.state.read_blocking(lambda txn: events.keys_of(txn, list(changes)))
     for event in api.services.state.read_blocking(lambda txn: events.read_events(txn, 0, 100)).events:
         fields = (event._replace(actor="x") if event.cursor == 2 else event)[:-1]
-        previous = events.chain_hash(previous, (*fields, changes[event.cursor]))
+        previous = events.chain_hash(previous, (*fields, changes[event.cursor], keys.get(event.cursor, "")))
         script += f"UPDATE events SET hash = x'{previous.hex()}' WHERE cursor = {event.cursor};"
     tamper(api.services.config, script)
 
@@ -90,6 +94,7 @@ def rewrite_history(api: ManagedNode) -> None:
         ("UPDATE events SET time_ms = -1 << 62 WHERE cursor = 4", "event 4 was altered"),
         ("UPDATE events SET digest = x'00', tag = CAST(x'ff' AS TEXT) WHERE cursor = 2", "event 2 was altered"),
         ("""UPDATE events SET changes = '[{"field":"spec.role"}]' WHERE cursor = 8""", "event 8 was altered"),
+        ("INSERT INTO event_keys (cursor, key) VALUES (8, 'innocent')", "event 8 was altered"),
         ("UPDATE events SET changes = '[' WHERE cursor = 2", "event 2 was altered"),
         ("UPDATE events SET hash = x'' WHERE cursor = 9", "event 9 was altered"),
         ("UPDATE events SET hash = x'' WHERE cursor = 0", "event 0, with which the chain starts, was altered"),
@@ -391,3 +396,12 @@ async def test_checkpoint_from_a_fast_clock_does_not_forbid_trimming(
         await api.post("/audit/checkpoints")
     await trim(api, 14)
     await success(api, "verify")
+
+
+@pytest.mark.parametrize(
+    ("cursor", "key_events", "is_valid"), [(5, {"new": 6}, True), (7, {"new": 6}, False), (5, {}, False)]
+)
+def test_a_replaced_key_is_trusted_only_for_earlier_events(cursor: int, key_events: dict, is_valid: bool) -> None:
+    checkpoints = [Mock(key="old", cursor=cursor), Mock(key="new", cursor=9)]
+    with nullcontext() if is_valid else pytest.raises(ChainBroken, match="which was replaced"):
+        verify_key_periods(checkpoints, ["old", "new"], key_events, anchor=2)

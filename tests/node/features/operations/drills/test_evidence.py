@@ -146,6 +146,11 @@ async def test_commands_list_export_and_verify_without_the_cluster(api: ManagedN
     browsed = verify(copy, "--public-key", key)
     assert (browsed.exit_code, "reports/.DS_Store is not part of the evidence" in browsed.stderr) == (0, True)
 
+    with (copy / "disk.img").open("wb") as sparse:
+        sparse.truncate(1 << 40)
+    assert "disk.img was added" in verify(copy).stderr
+    (copy / "disk.img").unlink()
+
     (copy / "reports/b.json").unlink()
     incomplete = verify(copy)
     assert (incomplete.exit_code, "reports/b.json is missing" in incomplete.stderr) == (1, True)
@@ -167,3 +172,12 @@ async def test_results_of_backup_verify_are_in_the_evidence(api: ManagedNode, tm
     results = [(backup.backup, backup.problem) for backup in verify_files(files, []).evidence.verified_backups]
     assert results == [(created.manifest.id, "damaged or missing files: 1"), (created.manifest.id, "")]
     assert created.manifest.id.encode() in files["index.html"]
+
+    (destination / "backups" / created.manifest.id).write_bytes(b"")
+    for path in (destination, tmp_path / "missing"):
+        assert (await run_command(api, "backup", "verify", path)).exit_code == 1
+    newest = verify_files(await files_of(api), []).evidence.verified_backups[:2]
+    assert [(backup.backup, bool(backup.problem)) for backup in newest] == [
+        ("unknown", True),
+        (created.manifest.id, True),
+    ]

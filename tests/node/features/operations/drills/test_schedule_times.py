@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import zoneinfo
 from datetime import datetime
 from itertools import islice
 
 import pytest
 
 from node.features.operations.drills.schedules.kinds import DrillSchedule
+from tests.support.management import document, managed_node
 
 
 def time_ms(text: str) -> int:
@@ -50,3 +52,17 @@ def test_invalid_schedule_is_refused_with_the_name_of_the_field(field: str, valu
     fields = {"drill": "region-loss", "schedule": "0 3 * * 2", field: value}
     with pytest.raises(ValueError, match=f"^{field} "):
         DrillSchedule(**fields)
+
+
+def test_time_zones_do_not_come_from_the_system() -> None:
+    assert zoneinfo.TZPATH == ()
+
+
+async def test_schedule_with_a_day_and_a_weekday_is_refused_with_the_form_that_was_meant(tmp_path) -> None:
+    async with managed_node(tmp_path) as node:
+        spec = {"drill": "region-loss", "schedule": "0 3 1-7 * 2"}
+        refusal = await node.try_apply(document("DrillSchedule", "monthly", spec))
+        assert (refusal.status_code, "2#1" in refusal.text) == (400, True)
+
+    first_tuesdays = DrillSchedule(drill="region-loss", schedule="0 3 * * 2#1").times_ms(time_ms("2027-01-01T00:00Z"))
+    assert list(islice(first_tuesdays, 2)) == [time_ms("2027-01-05T03:00Z"), time_ms("2027-02-02T03:00Z")]

@@ -13,6 +13,7 @@ import pytest
 
 from consensus.model.members import Member, Membership, Role
 from consensus.model.names import Digest, RepositoryName
+from consensus.model.policy import ReplicationPolicy, ResidencyRule
 from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.read.cluster import MEMBERSHIP_KIND
@@ -349,13 +350,16 @@ async def test_run_without_logins_is_attributed_to_its_schedule(cluster: Cluster
 
 
 @pytest.mark.parametrize(
-    ("copies", "stores", "is_refused"), [(2, "a", True), (1, "a", False), (2, "ab", False), (2, "b", False)]
+    ("copies", "stores", "denied", "is_refused"),
+    [(2, "a", "eu", True), (1, "a", "eu", False), (2, "ab", "eu", False), (2, "b", "eu", False), (2, "a", "us", False)],
 )
 async def test_only_a_blob_that_lacks_its_second_copy_holds_a_run_back(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, copies: int, stores: str, *, is_refused: bool
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, copies: int, stores: str, denied: str, *, is_refused: bool
 ) -> None:
     members = (ClusterMember("ap-1", "ap", "a" * 32), ClusterMember("us-1", "us", "b" * 32))
-    monkeypatch.setattr(ClusterClient, "probe_layout", AsyncMock(return_value=Layout(members, default_copies=copies)))
+    policy = ReplicationPolicy(residency=(ResidencyRule(repositories=("team/**",), denied_regions=(denied,)),))
+    layout = Layout(members, policy=policy, default_copies=copies)
+    monkeypatch.setattr(ClusterClient, "probe_layout", AsyncMock(return_value=layout))
     monkeypatch.setattr(launch, "COPY_SECONDS", 0)
     blob = BlobDescriptor(Digest.parse(f"sha256:{'0' * 64}"), 1, b"")
     for store in stores:

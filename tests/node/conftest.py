@@ -33,6 +33,12 @@ def shared_routes() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(autouse=True)
+def complete_first_render(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Wait for every call of a page, so that its content does not depend on the speed of this machine."""
+    monkeypatch.setattr("node.console.view.FIRST_RENDER_SECONDS", None)
+
+
 @pytest.fixture(scope="session")
 def shared_blobs_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The directory of a blob store that all tests share."""

@@ -11,12 +11,6 @@ from tests.support.access import SecuredNode
 from tests.support.console.client import Browser, console_node
 
 
-@pytest.fixture(autouse=True)
-def complete_first_render(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Wait for every call of a page, so that its content does not depend on the speed of this machine."""
-    monkeypatch.setattr("node.console.view.FIRST_RENDER_SECONDS", None)
-
-
 @pytest.fixture
 async def secured(data_dir: Path, cheap_passwords: None) -> AsyncIterator[SecuredNode]:
     """A node whose configuration also has auth.mode "rbac", because the console reads that."""

@@ -19,7 +19,8 @@ _SKIPPED = {
         start_migration abort_migration inject_fault clear_fault move_leader update_member remove_member get_removal
         cancel_removal drain_region get_drain undrain_region preview_warming start_warming get_warming cancel_warming
         start_drill stop_drill put_drill_progress start_check get_check""",
-    "needs an outside service": "start_authorization start_device_login send_webhook_test",
+    "needs an outside service": "start_authorization start_device_login send_webhook_test list_mirror_conflicts",
+    "needs a restored cluster": "resume_outbound",
     "ends the sweep's logins": "log_out rotate_signing_key",
     "is measured through the CLI": """
         upload_feed_part publish_feeds remove_feed record_backup_verifications run_backup_schedule""",

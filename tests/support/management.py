@@ -143,6 +143,7 @@ def drill_summary(**fields: Any) -> Json:
         "errors": [],
         "rpo_seconds": 0.0,
         "file_digest": None,
+        "uses_dns": False,
     } | fields
 
 

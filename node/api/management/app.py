@@ -210,7 +210,11 @@ class ManagementApp:
         if (operation.has_body or has_waited) and not is_public:
             record.caller = await reauthenticate()  # A client could hold back the body until it has been revoked.
         read_options.set(options)
-        current_actor.set(Actor(record.caller.name, record.address, share=share, key=record.caller.key))
+        caller = record.caller
+        is_administrator = caller.allows(Action.MANAGE)
+        current_actor.set(
+            Actor(caller.name, record.address, share=share, key=caller.key, is_administrator=is_administrator)
+        )
         services = replace(self._services, caller=record.caller, address=record.address, reauthenticate=reauthenticate)
 
         if operation.stream and is_stream:

@@ -184,7 +184,7 @@ def _summarize(inputs: VerdictInputs, digest: Digest, criteria: Criteria, verdic
 
     return ImageVerdict(
         digest=str(digest),
-        verdict=_verdict_state(verdict) if criteria.policies else "no_policy",
+        verdict=_verdict_state(verdict) if verdict.violations or _has_conditions(criteria) else "no_policy",
         reason=describe_violations(verdict.enforced or verdict.violations),
         admitted_until=verdict.admitted_until,
         scan=scan,
@@ -222,3 +222,8 @@ def _signature_state(inputs: VerdictInputs, digest: Digest) -> SignatureState:
         if any(attachment.has_signatures for attachment in attachments):
             return "unverified"
     return "none"
+
+
+def _has_conditions(criteria: Criteria) -> bool:
+    """Return whether any policy judges an image. The blocks of other images do not."""
+    return any(policy.has_conditions for policy in criteria.policies.values())

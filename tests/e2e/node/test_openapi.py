@@ -331,6 +331,9 @@ def check_mirror_operations(call: ValidatingClient) -> None:
     spec = {"url": "http://127.0.0.1:9", "repositories": ["**"], "paused": True}
     call(f"PUT {RESOURCE}", 200, {"spec": spec}, kind="Mirror", name="cloud")
     assert call("GET /mirrors", 200)["items"][0]["state"] == "paused"
+    mirror = call("GET /mirrors", 200)["items"][0]["name"]
+    assert call("GET /mirrors/{name}/conflicts", 200, name=mirror)["items"] == []
+    assert call("DELETE /outbound-pause", 200) == {"backup": ""}
 
 
 def check_webhook_operations(call: ValidatingClient) -> None:

@@ -116,7 +116,7 @@ _OPERATION_GROUPS = {
     "list_join_tokens get_exposed_keys": INSPECTORS,
     "list_warmings get_warming": INSPECTORS,
     "preview_warming start_warming cancel_warming": ADMINS,
-    "update_user delete_join_token run_backup_schedule": ADMINS,
+    "update_user delete_join_token run_backup_schedule resume_outbound list_mirror_conflicts": ADMINS,
     "get_advisory_status": INSPECTORS,
     "set_up_advisories upload_feed_part publish_feeds remove_feed": ADMINS,
     "list_upstreams list_mirrors list_external_scanners": INSPECTORS,

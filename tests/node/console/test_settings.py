@@ -184,3 +184,19 @@ async def test_a_claim_cannot_silently_replace_another(browser: Browser) -> None
 
 async def test_severities_are_in_ascending_order(browser: Browser) -> None:
     assert "lowmediumhighcritical" in Document(await browser.get("/ui/settings/AdmissionPolicy/new")).text
+
+
+async def test_a_secret_in_pasted_yaml_stays_when_the_form_is_changed(api: ManagedNode, browser: Browser) -> None:
+    pasted = f"kind: Webhook\nname: a\nspec:\n  url: {URL}\n  secret: {SECRET}\n"
+    preview = await browser.submit("/ui/settings/Webhook/new", "Preview the YAML", yaml=pasted)
+    changed = await browser.submit(preview, "Preview the change", **{"spec.url": f"{URL}/other"})
+    assert "secret: (the secret changes)" in Document(changed).text
+
+
+async def test_replay_sends_the_event_that_was_entered(api: ManagedNode, browser: Browser) -> None:
+    await api.apply(document("Webhook", "deploy", {"url": URL}))
+    await api.node.push_image("team/app", "v1")
+    (event,) = await api.items("/events", types="tag.set")
+    await browser.submit("/ui/policies/webhooks/deploy", "Replay", cursor=event["cursor"], confirmed="yes")
+    (status,) = await api.items("/webhooks")
+    assert (int(status["cursor"]), status["pending"]) == (int(event["cursor"]) - 1, 1)

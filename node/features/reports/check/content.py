@@ -15,7 +15,7 @@ from node.errors import ImageRefused, ManifestUnknown, NotFound, RegionDenied, T
 from node.features.reports.check.results import PullStep
 from node.features.reports.platforms import images_by_platform, require_platform
 from node.features.security.admission.api import AdmissionStatus, admission_status
-from node.features.security.admission.blocks.lookup import block_reason
+from node.features.security.admission.blocks.lookup import blob_block_reason, block_reason
 from node.features.security.admission.gate import enforce, verdict_for
 from node.features.security.admission.kinds import admission_policies
 from node.features.security.admission.verdict import Criteria, Verdict, decide
@@ -190,6 +190,7 @@ class _ReadOnlyAdmission:
     """An `AdmissionCheck` that requests no scans, counts no violations, and keeps its verdicts."""
 
     block_reason = staticmethod(block_reason)
+    blob_block_reason = staticmethod(blob_block_reason)
 
     def __init__(self, services: Services, known: dict[Digest, Verdict]) -> None:
         self._services = services
@@ -198,8 +199,9 @@ class _ReadOnlyAdmission:
         self.policies: list[str] = []
 
     def admitted_until(self, txn: ReadTxn, repository: RepositoryName, digest: Digest) -> int | None:
-        self.policies = sorted(admission_policies(txn).of(repository.value))
-        return 0 if self.policies else None
+        selecting = admission_policies(txn).of(repository.value)
+        self.policies = sorted(name for name, policy in selecting.items() if policy.has_conditions)
+        return 0 if selecting else None
 
     async def check(
         self,

@@ -329,7 +329,7 @@ def test_forced_removal_keeps_sessions_and_a_restore_keeps_only_accounts(tmp_pat
         assert [status_at(us, log_in(client, each)) for each in accounts] == [200, 200]
 
     with running_node(tmp_path / "new", gateways=1, settings=RBAC, start=False) as node, node.client() as client:
-        succeeds(node.directory, "backup", "restore", *backup)
+        succeeds(node.directory, "backup", "restore", *backup, "--resume-outbound")
         node.start_and_wait()
         assert [status_at(node, log_in(client, each), LAYER) for each in accounts] == [200, 200]
         assert [status_at(node, each) for each in (*map(bearer, issued), {})] == [401] * 3

@@ -117,7 +117,7 @@ def test_cluster_is_recovered_and_then_restored_into_a_waiting_node(cluster: Pro
     for node in (eu, us, ap):
         node.wipe()
     start_waiting(eu, us, ap)
-    succeeds(ap.directory, "backup", "restore", str(tmp_path / "backups"))
+    succeeds(ap.directory, "backup", "restore", str(tmp_path / "backups"), "--resume-outbound")
     assert "create the cluster there" in fails(eu.directory, 1, "cluster", "create")
     create(cluster, "ap")
     assert read_tag(eu, "v1") == b"content"

@@ -452,6 +452,13 @@ class IntentHolderUnreachable(RegistryError):
         )
 
 
+class BlobUnreachable(RegistryError):
+    """A manifest needs a blob that only unreachable members have. They may return, or the client can push it again."""
+
+    def __init__(self, digest: Digest) -> None:
+        super().__init__(f"no reachable member has the blob {digest}. Retry, or push the image again.")
+
+
 class ClientsRefused(RegistryError):
     """The node is a witness, may not use its blob store, or has the fault `refuse-clients` from a drill."""
 

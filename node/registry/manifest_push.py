@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -231,7 +231,7 @@ class ManifestPusher:
         records = await self._intents.records_for_manifest(repository, blobs, len(push.content))
         pending = tuple(record.pending for record in records)
         lookup = await self._look_up_all(repository, push, parsed, pending)
-        await self._require_reachable(repository, lookup.facts)
+        await self._require_reachable(repository, lookup.facts, parsed.optional)
         with suppress(ManifestIncomplete):
             result = await self._commit(repository, push, digest, parsed, lookup, pending=pending)
             await self._intents.forget(records)
@@ -240,13 +240,15 @@ class ManifestPusher:
         lookup = await self._look_up_all(repository, push, parsed, ())  # The log lacked a blob.
         return await self._commit(repository, push, digest, parsed, lookup)
 
-    async def _require_reachable(self, repository: RepositoryName, facts: ManifestFacts) -> None:
-        """Raise ManifestIncomplete, so that the client uploads again what went to a region that has failed since."""
-        blobs = facts.blobs
+    async def _require_reachable(
+        self, repository: RepositoryName, facts: ManifestFacts, optional: Collection[Digest]
+    ) -> None:
+        """Refuse an image that could not be pulled, such as one whose layer went to a region that has failed since."""
+        skipped = set(optional)
+        blobs = [blob for blob in facts.blobs if blob not in skipped]
         if facts.manifests:
-            blobs += tuple(self._views.read_blocking(lambda txn: required_blobs(txn, repository, facts.manifests)))
-        if unreachable := await self._reachable.find_unreachable(blobs):
-            raise ManifestIncomplete(unreachable)
+            blobs += self._views.read_blocking(lambda txn: required_blobs(txn, repository, facts.manifests))
+        await self._reachable.require(blobs)
 
     def _require_not_blocked(
         self, repository: RepositoryName, tags: Sequence[Tag], digest: Digest, facts: ManifestFacts, txn: ReadTxn

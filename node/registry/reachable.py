@@ -10,9 +10,10 @@ from itertools import batched
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.read.view import ReadTxn, StateReader
+from node.errors import BlobUnreachable, ManifestIncomplete
 from node.registry import queries
 from node.registry.images.queries import children
-from replication.stores import BlobNotFound, BlobStore, StoreError, StoreUnavailable
+from replication.stores import BlobStore, StoreError, StoreUnavailable
 
 MAX_CHECKED = 2048  # Blobs, and as many manifests. A larger image is checked in part.
 CONCURRENT_CHECKS = 64
@@ -57,15 +58,22 @@ class ReachableBlobs:
         self._is_on_disk = is_on_disk
         self._is_available = is_available
 
+    async def require(self, blobs: Collection[Digest]) -> None:
+        """Raise BlobUnreachable if a member may return with an unreachable blob, and ManifestIncomplete if none can."""
+        unreachable = await self.find_unreachable(blobs)
+        if not unreachable:
+            return
+        locations = self._views.read_blocking(lambda txn: txn.blob_locations(unreachable[0]))
+        if any(store != self._store.store_id for store in locations):
+            raise BlobUnreachable(unreachable[0])
+        raise ManifestIncomplete(unreachable)
+
     async def find_unreachable(self, blobs: Collection[Digest]) -> list[Digest]:
         """Return the recorded blobs that this node's store lacks, and that no other store confirms."""
         unreachable = []
         for batch in batched(blobs, CONCURRENT_CHECKS, strict=False):
-            sizes, own = self._views.read_blocking(partial(self._look_up, batch))
-            for digest in own:
-                if not await self._is_lost_here(digest):
-                    del sizes[digest]
-
+            absent = [digest for digest in batch if not await self._is_file_here(digest)]
+            sizes = self._views.read_blocking(partial(self._sizes_to_confirm, absent)) if absent else {}
             if sizes:
                 are_lost = await asyncio.gather(*map(self._is_unreachable, sizes, sizes.values(), strict=True))
                 unreachable += [digest for digest, is_lost in zip(sizes, are_lost, strict=True) if is_lost]
@@ -73,19 +81,21 @@ class ReachableBlobs:
                 await asyncio.sleep(0)
         return unreachable
 
-    def _look_up(self, blobs: Collection[Digest], txn: ReadTxn) -> tuple[dict[Digest, int], list[Digest]]:
-        """Return the sizes of the recorded blobs, and those of them that are recorded in this node's store."""
-        sizes = {digest: facts.size_bytes for digest in blobs if (facts := txn.blob_metadata(digest))}
-        return sizes, [digest for digest in sizes if self._store.store_id in txn.blob_locations(digest)]
-
-    async def _is_lost_here(self, digest: Digest) -> bool:
-        """Return whether a recorded file is gone. A bucket is not asked, because that takes a request for each blob."""
+    async def _is_file_here(self, digest: Digest) -> bool:
         if self._is_on_disk:
-            try:
+            with suppress(StoreError):
                 await self._store.stat(digest)
-            except StoreError as error:
-                return isinstance(error, BlobNotFound)
+                return True
         return False
+
+    def _sizes_to_confirm(self, blobs: Collection[Digest], txn: ReadTxn) -> dict[Digest, int]:
+        """The log is trusted about this node's bucket, because asking that takes a request for each blob."""
+        sizes = {}
+        for digest in blobs:
+            facts = txn.blob_metadata(digest)
+            if facts and (self._is_on_disk or self._store.store_id not in txn.blob_locations(digest)):
+                sizes[digest] = facts.size_bytes
+        return sizes
 
     async def _is_unreachable(self, digest: Digest, size_bytes: int) -> bool:
         with suppress(StoreUnavailable):

@@ -64,6 +64,7 @@ An exception class that is not listed uses the rule of its nearest base class.
     │   └── UpstreamRateLimited 429 TOOMANYREQUESTS, Retry-After
     ├── OutcomeUnknown          503 UNAVAILABLE, Retry-After
     ├── IntentHolderUnreachable 503 UNAVAILABLE, Retry-After
+    ├── BlobUnreachable         503 UNAVAILABLE, Retry-After
     ├── ClientsRefused          503 UNAVAILABLE, Retry-After
     └── StateUnconfirmed        503 UNAVAILABLE, Retry-After
         └── ConfirmationDelayed 429 TOOMANYREQUESTS, Retry-After
@@ -226,6 +227,7 @@ RULES: dict[type[BaseException], ErrorRule] = {
     errors.UpstreamRateLimited: ErrorRule(429, "TOOMANYREQUESTS"),
     errors.OutcomeUnknown: _UNAVAILABLE,
     errors.IntentHolderUnreachable: ErrorRule(503, "UNAVAILABLE", 2),
+    errors.BlobUnreachable: ErrorRule(503, "UNAVAILABLE", 2),
     errors.ClientsRefused: ErrorRule(503, "UNAVAILABLE", 2),
     errors.StateUnconfirmed: ErrorRule(503, "UNAVAILABLE", 2),
     errors.ConfirmationDelayed: ErrorRule(429, "TOOMANYREQUESTS", 1),

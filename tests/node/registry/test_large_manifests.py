@@ -12,6 +12,7 @@ from chaos.harness.images import IMAGE_INDEX, digest_of
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from node.registry import manifest_push
+from node.registry.reachable import ReachableBlobs
 from tests.support.consensus.large_manifests import (
     CONFIG,
     IMAGE,
@@ -28,6 +29,16 @@ from tests.support.gateway.node import STORE_ID, InProcessNode, error_code, in_p
 pytestmark = pytest.mark.e2e
 
 REPOSITORY = RepositoryName("a")
+
+
+@pytest.fixture(autouse=True)
+def recorded_blobs_have_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    """These tests record thousands of blobs without writing them."""
+
+    async def is_file_here(*_: object) -> bool:
+        return True
+
+    monkeypatch.setattr(ReachableBlobs, "_is_file_here", is_file_here)
 
 
 async def record_blobs(node: InProcessNode, digests: Sequence[Digest]) -> None:

@@ -89,7 +89,7 @@ class Approval:
 
 
 class SideEffects(NamedTuple):
-    """What a change does to other resources. `find_writes` returns the writes that remain to be made."""
+    """The effects of a change on other resources. `find_writes` returns the writes that remain to be made."""
 
     warnings: list[str]
     find_writes: Callable[[ReadTxn], list[ResourceWrite]]

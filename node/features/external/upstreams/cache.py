@@ -19,6 +19,7 @@ from consensus.system.hold import HOLD_SECONDS, remaining_hold
 from consensus.version import CACHED_BLOCKS_VERSION
 from node.cluster.calls import peer_call
 from node.errors import ManifestUnknown, UpstreamNotFound, UpstreamRefused, UpstreamUnavailable
+from node.features.external.upstreams.background import running_background_work
 from node.features.external.upstreams.batches import MemberCalls
 from node.features.external.upstreams.calls import CallKey, JobCalls, StillFetching
 from node.features.external.upstreams.direct import DirectReader, RouteClients
@@ -36,7 +37,6 @@ from node.features.external.upstreams.messages import (
 )
 from node.features.external.upstreams.space import CacheSpace, NoRoom
 from node.features.external.upstreams.unstored import UnstoredBlobs, size_of
-from node.features.external.upstreams.upkeep import running_upkeep
 from node.features.security.admission.kinds import admission_policies
 from node.management.hooks import GatewayHooks, HookContext
 from node.management.services import Services
@@ -451,7 +451,7 @@ def gateway_hooks(context: HookContext) -> GatewayHooks:
             await jobs.restore_held()
             await context.stack.enter_async_context(serve_calls(jobs, socket))
             context.stack.push_async_callback(cache.close)
-            await context.stack.enter_async_context(running_upkeep(context, cache.clients, space))
+            await context.stack.enter_async_context(running_background_work(context, cache.clients, space))
         else:
             context.stack.push_async_callback(cache.close)
 

@@ -143,7 +143,7 @@ class UserChanged(AccountChanged, frozen=True):
 
 
 class _Ending(NamedTuple):
-    """What ends with a user. `keys` stands for robot keys and reusable join tokens."""
+    """The access that ends with a user. `keys` stands for robot keys and reusable join tokens."""
 
     keys: bool
     ci_identities: bool

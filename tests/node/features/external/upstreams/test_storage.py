@@ -8,7 +8,7 @@ from aiohttp.test_utils import RawTestServer
 
 from chaos.harness.images import IMAGE_INDEX, build_index, digest_of
 from consensus.system import disk
-from node.features.external.upstreams import upkeep
+from node.features.external.upstreams import background
 from tests.support.gateway.node import serving
 from tests.support.management import document, managed_node
 from tests.support.security.images import Pushable, image_of
@@ -68,7 +68,7 @@ class Cache:
 
 @pytest.fixture
 async def cache(tmp_path, monkeypatch):
-    monkeypatch.setattr(upkeep, "ROUND_SECONDS", 0.02)
+    monkeypatch.setattr(background, "ROUND_SECONDS", 0.02)
     created = Cache(tmp_path)
     async with RawTestServer(created.handle) as server:
         created.url = f"http://127.0.0.1:{server.port}"

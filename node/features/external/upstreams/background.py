@@ -33,7 +33,9 @@ log = logging.getLogger(__name__)
 
 
 @asynccontextmanager
-async def running_upkeep(context: HookContext, clients: RouteClients, space: CacheSpace) -> AsyncIterator[None]:
+async def running_background_work(
+    context: HookContext, clients: RouteClients, space: CacheSpace
+) -> AsyncIterator[None]:
     """Run the background work for the duration of the block."""
     services = context.services()
     evict = partial(_keep_space_free, services, context.state_watch, space, Eviction(services, clients, space))

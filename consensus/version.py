@@ -10,7 +10,7 @@ INITIAL_CLUSTER_VERSION = 15  # The version of an empty state, and the lowest on
 MAX_CLUSTER_VERSION = 21  # Each version above the initial one needs an entry in `consensus.db.upgrades.UPGRADES`.
 # The release that introduced each cluster version.
 FIRST_RELEASES = {15: "1.0.0rc2"} | dict.fromkeys(range(16, 21), "1.0.0rc3") | {21: "1.0.0rc4"}
-SECOND_COPY_VERSION = 16  # From this version on, pushes wait for a second copy, and copies can be verified.
+SECOND_COPY_VERSION = 16  # From this version on, one command can record several copies of a blob.
 FIRST_BLOB_VERSION = 16  # From this version on, one entry records a blob and opens a write intent.
 SAFE_DEFAULTS_VERSION = 17  # From this version on, backups are whole or fail, and access ends with its source.
 OUTSIDE_SERVICES_VERSION = 18  # From this version on, caches fetch lazily, and outside services have more settings.
@@ -23,6 +23,7 @@ HASHED_KEY_VERSION = 21  # From this version on, the hash of an event covers its
 REPOSITORY_ATTACHMENTS_VERSION = 21  # From this version on, a deleted repository's images remember their attachments.
 CACHED_BLOCKS_VERSION = 21  # From this version on, a cache asks whether its upstream has blocked a digest.
 HANDOVER_VERSION = 21  # From this version on, a leaving member hands over its pulls and audit records.
+BATCHED_COPIES_VERSION = 21  # From this version on, small blobs are sent in batches, and a manifest records its copies.
 LARGE_VEX_VERSION = 21  # From this version on, a VexSource can have more than 500,000 characters.
 
 CONVERTIBLE_CLUSTER_VERSION = 11  # The version of 1.0.0rc1, whose data `meridian admin convert` takes.

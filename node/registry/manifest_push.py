@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass
@@ -21,7 +22,7 @@ from functools import partial
 from itertools import chain
 from typing import NamedTuple, Protocol
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from consensus.errors import InvalidManifest
 from consensus.model.manifest import ManifestFacts, ParsedManifest, complexity, is_opaque, parse_manifest
@@ -31,13 +32,13 @@ from consensus.state.commands.base import Command, ResultReason, ResultStatus
 from consensus.state.commands.blobs import BlobCopy
 from consensus.state.commands.codec import split_manifest
 from consensus.state.commands.intents import PendingBlob
-from consensus.state.commands.manifests import ABSENT, PutManifest
+from consensus.state.commands.manifests import ABSENT, PutCopiedManifest, PutManifest, StoredCopies
 from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock
 from consensus.system.fair_queue import FairQueue
 from consensus.system.hold import turn_within_hold
 from consensus.system.tasks import task_group
-from node.cluster.copy_records import CopyRecorder, record_copies
+from node.cluster.copy_records import COPIES_PER_COMMAND, CopyRecorder, record_copies
 from node.errors import (
     ImageRefused,
     IntentHolderUnreachable,
@@ -110,10 +111,14 @@ class ManifestPushResult:
 
 
 class PushCopies(NamedTuple):
-    """The copies that stores have confirmed and the log lacks. `warning` says why a blob has no second one."""
+    """The copies that stores have confirmed and the log lacks. `warning` says why a blob has no second one.
+
+    `regions` have a store with all of the blobs.
+    """
 
     unrecorded: tuple[tuple[Digest, StoreId], ...] = ()
     warning: str = ""
+    regions: tuple[str, ...] = ()
 
     def records(self, applied_index: int) -> list[BlobCopy]:
         """Return the records of the copies, given the index of the entry that has put the blobs into an image."""
@@ -326,6 +331,12 @@ class ManifestPusher:
             sparse=self._sparse or push.sparse,
             pending=pending,
         )
+        if self._may_carry_copies(command, copies):
+            combined = _with_copies(command, copies)
+            if len(split_manifest(combined)) == 1:
+                command = combined
+                copies = copies._replace(unrecorded=())
+
         if _conditional_tag(push):
             index = await self._put(command, push.condition, lookup.current)
         elif is_late and push.tags and push.condition == UNCONDITIONAL:
@@ -338,6 +349,12 @@ class ManifestPusher:
         else:
             self._recorder.add(copies.records(index))
         return ManifestPushResult(digest, parsed.facts.subject, copies.warning)
+
+    def _may_carry_copies(self, command: PutManifest, copies: PushCopies) -> bool:
+        is_small = command.size_bytes <= _INLINE_BYTES and len(copies.unrecorded) <= COPIES_PER_COMMAND
+        if not (is_small and (copies.unrecorded or copies.regions)):
+            return False
+        return self._views.read_blocking(lambda txn: txn.cluster_version) >= PutCopiedManifest.since
 
     async def _look_up(
         self,
@@ -483,6 +500,17 @@ class ManifestPusher:
         async with task_group() as group:
             for part in parts:
                 group.create_task(propose_or_raise(self._proposer, part))
+
+
+def _with_copies(command: PutManifest, copies: PushCopies) -> PutCopiedManifest:
+    """Return the one entry of a push. The rules decide when an index is replicated, so its tags are reported later."""
+    digests = defaultdict[StoreId, list[Digest]](list)
+    for digest, store in copies.unrecorded:
+        digests[store].append(digest)
+    stored = tuple(StoredCopies(store, tuple(blobs)) for store, blobs in digests.items())
+    return PutCopiedManifest(
+        **asdict(command), copies=stored, regions=() if command.facts.manifests else copies.regions
+    )
 
 
 def _slot(slots: FairQueue) -> AbstractAsyncContextManager[None]:

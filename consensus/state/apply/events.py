@@ -46,8 +46,9 @@ def record(  # noqa: PLR0913
     other_repository: str = "",
     changes: str = "",
     actor: str = "",
+    region: str = "",
 ) -> None:
-    """Append an event for a change that the current command has made. The default `actor` is that of the command."""
+    """Append an event for a change that the current command has made. The default actor and region are its own."""
     actor = actor or ctx.actor.name
     is_by_proposer = actor == ctx.actor.name
     address = ctx.actor.address if is_by_proposer else ""
@@ -58,7 +59,7 @@ def record(  # noqa: PLR0913
     last_cursor, _, last_hash = last_event(ctx)
     cursor = last_cursor + 1
     time_ms = event_time(ctx)
-    head = (cursor, ctx.index, time_ms, event_type.value, actor, address, ctx.region)
+    head = (cursor, ctx.index, time_ms, event_type.value, actor, address, region or ctx.region)
     head_fields = (*head, name, tag)
     tail_fields = (resource, detail, other_repository, changes)
     key = ctx.actor.key if is_by_proposer else ""

@@ -26,11 +26,12 @@ from consensus.state.commands.base import (
     Index,
     Label,
     Limit,
+    Store,
     TimeMs,
 )
 from consensus.state.commands.intents import PendingBlob
 from consensus.state.commands.resources import WriteResources
-from consensus.version import PULLS_AND_TRANSFERS_VERSION
+from consensus.version import BATCHED_COPIES_VERSION, PULLS_AND_TRANSFERS_VERSION
 
 MAX_STAGED_PART_BYTES = 96 * 1024
 MAX_PARTS = 64  # Per staged manifest. The largest one, 4 MiB, needs 43 parts of 96 KiB.
@@ -110,6 +111,31 @@ class PutManifest(Command, frozen=True):
         references = len(self.facts.blobs) + len(self.facts.manifests)
         units = 1 + len(self.tags) + references // _REFERENCES_PER_COST_UNIT + self.size_bytes // BYTES_PER_COST_UNIT
         return Cost(units + len(self.pending), is_cheap=self.content is not None)
+
+
+class StoredCopies(CommandItem, frozen=True):
+    """The blobs of a manifest that a store has confirmed during the push."""
+
+    store: Store
+    digests: tuple[Digest, ...]
+
+
+class PutCopiedManifest(PutManifest, frozen=True):
+    """A `PutManifest` that also records the copies of its blobs, and reports its tags as replicated in `regions`."""
+
+    since = BATCHED_COPIES_VERSION
+    limits = Limit.ALL
+
+    copies: tuple[StoredCopies, ...] = ()
+    regions: tuple[Label, ...] = ()
+
+    @property
+    def cost(self) -> Cost:
+        """The cost also grows with the copies and the events."""
+        manifest = super().cost
+        copies = sum(len(stored.digests) for stored in self.copies)
+        units = copies // _REFERENCES_PER_COST_UNIT + len(self.tags) * len(self.regions)
+        return Cost(manifest.units + units, manifest.is_cheap)
 
 
 class PutStagedManifest(Command, frozen=True):

@@ -242,6 +242,7 @@ def test_command_label_values_are_fixed() -> None:
         "mount_blob",
         "stage_content",
         "put_manifest",
+        "put_copied_manifest",
         "put_staged_manifest",
         "delete_tag",
         "delete_manifest",

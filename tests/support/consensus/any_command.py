@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any, get_args
 
 from hypothesis import strategies as st
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from consensus.model.manifest import MAX_INTEGER, MAX_MANIFEST_BYTES, ManifestFacts
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
@@ -66,9 +66,11 @@ from consensus.state.commands.manifests import (
     DeleteTag,
     ExpireManifests,
     MoveTags,
+    PutCopiedManifest,
     PutManifest,
     PutStagedManifest,
     StageContent,
+    StoredCopies,
     TagMove,
 )
 from consensus.state.commands.repositories import (
@@ -256,6 +258,12 @@ COMMAND_STRATEGIES: dict[type[Command], st.SearchStrategy[Command]] = {
     StageContent: STAGES,
     RecordFirstBlob: st.builds(RecordFirstBlob, _FIRST_BLOBS, INTENTS, LABELS, STORES),
     PutManifest: PUTS | PUTS.map(with_matching_content),
+    PutCopiedManifest: st.builds(
+        lambda put, copies, regions: PutCopiedManifest(**asdict(put), copies=tuple(copies), regions=tuple(regions)),
+        PUTS.map(with_matching_content),
+        st.lists(st.builds(StoredCopies, STORES, st.tuples(DIGESTS)), max_size=2),
+        st.lists(LABELS, max_size=2),
+    ),
     **{command_type: st.builds(command_type, *fields) for command_type, fields in _FIELDS.items()},
 }
 COMMANDS = st.one_of(*COMMAND_STRATEGIES.values())

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from chaos.harness.images import CONFIG, LAYER, build_index, build_manifest, descriptor, descriptor_of
 from consensus.log.port import Entry
@@ -58,8 +58,10 @@ from consensus.state.commands.manifests import (
     DeleteTag,
     ExpireManifests,
     MoveTags,
+    PutCopiedManifest,
     PutManifest,
     StageContent,
+    StoredCopies,
     TagMove,
 )
 from consensus.state.commands.repositories import (
@@ -281,7 +283,13 @@ def _write_intents(log: LogWriter) -> None:
     upload = PendingBlob(ended, log.last_index, CI, EU, blob("pending"))
     log.propose(RecordPendingBlobs((upload,)))
     log.propose(RecordCopies((BlobCopy(upload.blob.digest, US, log.last_index),)))
-    log.propose(replace(put(build_index([]), media_type=OCI_INDEX), repository=CI, pending=(upload,)))
+    index = replace(put(build_index([]), media_type=OCI_INDEX), repository=CI, pending=(upload,))
+    log.propose(index)
+    tagged = replace(index, tags=(Tag("copied"),), sparse=True, create_only=True)
+    copies = (StoredCopies(US, (upload.blob.digest,)),)
+    copied = PutCopiedManifest(**asdict(tagged), copies=copies, regions=("eu", "us"))
+    log.propose(copied)
+    log.propose(copied.expecting(index.digest))
     log.propose(DeleteBlob(CI, upload.blob.digest))
     log.propose(RecordPendingBlobs((upload,)), ResultStatus.REJECTED)
     mount = replace(upload, blob=blob("unknown"), source=CI)

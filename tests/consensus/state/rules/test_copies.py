@@ -1,6 +1,7 @@
 """Tests that the late record of a copy never names a store that may have deleted the blob."""
 
 import pytest
+from msgspec.structs import asdict
 
 from consensus.state.commands.base import Command
 from consensus.state.commands.blobs import (
@@ -11,7 +12,8 @@ from consensus.state.commands.blobs import (
     RecordBlobs,
     RecordCopies,
 )
-from tests.support.consensus.images import BLOB_BYTES, ImageNode, digest
+from consensus.state.commands.manifests import PutCopiedManifest, StoredCopies
+from tests.support.consensus.images import BLOB_BYTES, ImageNode, digest, manifest
 from tests.support.consensus.state_node import REPOSITORY, STORES
 
 LAYER = digest("layer")
@@ -39,3 +41,16 @@ def test_copy_is_recorded_only_if_its_blob_is_unchanged(
 
     recorded = images.views.read_blocking(lambda txn: txn.blobs_in_store(SECOND, [LAYER, OTHER]))
     assert recorded == ({LAYER, OTHER} if is_recorded else {OTHER})
+
+
+def test_entry_of_a_manifest_records_its_copies_and_reports_each_region_once(images: ImageNode) -> None:
+    plain = manifest("image", "v1", blobs=["layer"])
+    copied = PutCopiedManifest(**asdict(plain), copies=(StoredCopies(SECOND, (LAYER,)),), regions=("eu", "us"))
+    images.run(UPLOAD)
+    images.refuse(copied.expecting(OTHER))
+
+    images.run(copied, copied)
+
+    assert set(images.views.read_blocking(lambda txn: txn.blob_locations(LAYER))) == {FIRST, SECOND}
+    events = images.connection.execute("SELECT region, tag FROM events WHERE type = 'image.replicated'")
+    assert events.fetchall() == [("eu", "v1"), ("us", "v1")]

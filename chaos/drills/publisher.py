@@ -16,10 +16,8 @@ from chaos.drills.spec import ClusterNotReady
 from chaos.drills.targets import Target
 from chaos.drills.timeline import Timeline, probe_name
 from consensus.system.clock import monotonic
-from consensus.version import SCHEDULED_DRILLS_VERSION
 from node.client.api import ApiError
 from node.features.operations.drills.api import DrillProgressRequest, DrillRunId, get_drill_run, put_drill_progress
-from node.features.operations.drills.figures import without_nulls
 from node.features.operations.drills.schemas import (
     MAX_ERROR_LENGTH,
     TIMEOUT_SECONDS,
@@ -83,8 +81,6 @@ class RunPublisher:
             task.cancel()
 
         progress = replace(self._progress(), report=report, error=error[:MAX_ERROR_LENGTH])
-        if self.plan.cluster.cluster_version < SCHEDULED_DRILLS_VERSION:
-            progress = without_nulls(progress)
         request = DrillProgressRequest(id=self._id, progress=progress)
         try:
             run = await self.target.call_within(FINISH_SECONDS, put_drill_progress, request)

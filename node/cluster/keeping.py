@@ -13,25 +13,20 @@ from collections.abc import Awaitable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any
 
 from consensus.errors import StateRejected
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock, sqlite
 from consensus.system.tasks import run_all, task_group
-from consensus.version import SECOND_COPY_VERSION
-from node.cluster.calls import MemberContext, PeerCall, peer_call
+from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.members import members
 from node.cluster.this_member import ThisMember
 from node.cluster.traffic import count_received
 from node.schemas.replication import (
-    CopyPriority,
     KeepRequest,
     KeepResponse,
-    Rc2CopiesRequest,
-    Rc2KeepRequest,
 )
 from node.storage.verification import verify_stored
 from replication.fetch.sources import BlobRequest, TransferError
@@ -190,48 +185,17 @@ class _Copy:
             self.has_store_failed |= isinstance(error, StoreFull | StoreFailed | StoreUnavailable)
 
 
-@peer_call("copies", processing_seconds=lambda request: request.wait_seconds)
-async def copies(context: MemberContext, request: Rc2CopiesRequest) -> KeepResponse:
-    """Serve a durable push of 1.0.0rc2."""
-    repository = RepositoryName.parse(request.repository).value
-    priority: CopyPriority = "demand" if request.wait_seconds else "none"
-    translated = KeepRequest(request.blobs, priority, repository=repository, wait_seconds=request.wait_seconds)
-    return await keep.handler(context, translated)
-
-
-@peer_call("blobs/keep")
-async def keep_blobs(context: MemberContext, request: Rc2KeepRequest) -> KeepResponse:
-    """Serve a background copy of 1.0.0rc2."""
-    return await keep.handler(context, KeepRequest(request.blobs, "background" if request.fetch else "none"))
-
-
-KEEP_CALLS: tuple[PeerCall[MemberContext, Any, Any], ...] = (keep, copies, keep_blobs)
-
-
 async def request_copies(
     cluster: ClusterClient, member: ClusterMember, request: KeepRequest
 ) -> KeepResponse | UnreachableMember:
     """Send a request to a member, which may be this one. A reply from another store than its own counts as none."""
     try:
-        reply = await _call(cluster, member.name, request)
+        (reply,) = await cluster.call_each([member.name], keep, request)
     except (StoreError, StateRejected, sqlite.Error) as error:  # This member's own store or state has failed.
         return UnreachableMember(member.name, member.region, str(error))
 
     if isinstance(reply, KeepResponse) and member.store not in ("", reply.store_id):
         return UnreachableMember(member.name, member.region, "it has another store than it has published")
-    return reply
-
-
-async def _call(cluster: ClusterClient, name: str, request: KeepRequest) -> KeepResponse | UnreachableMember:
-    """Make the call that every member has. Before the version is raised, that is one which verifies nothing."""
-    if cluster.this_member.has_cluster_version(SECOND_COPY_VERSION):
-        (reply,) = await cluster.call_each([name], keep, request)
-    elif request.repository:
-        push = Rc2CopiesRequest(request.repository, request.blobs, request.wait_seconds)
-        (reply,) = await cluster.call_each([name], copies, push)
-    else:
-        background = Rc2KeepRequest(request.blobs, request.priority != "none")
-        (reply,) = await cluster.call_each([name], keep_blobs, background)
     return reply
 
 

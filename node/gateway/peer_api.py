@@ -16,7 +16,7 @@ from node.api.peer.salvage import with_salvage
 from node.api.peer.uploads import upload_tail_route
 from node.cluster.calls import MEMBER_CALLS
 from node.cluster.inventory_db import inventory_file
-from node.cluster.keeping import KEEP_CALLS
+from node.cluster.keeping import keep
 from node.cluster.membership import MemberView
 from node.config.schema import Config, LimitsConfig
 from node.features.loaded import PEER_CALLS
@@ -37,7 +37,7 @@ from replication.peers.messages import RECIPIENT_HEADER, WRONG_RECIPIENT
 
 MAX_CONNECTIONS = 4096
 
-COPY_CALLS = (*KEEP_CALLS, upload_mirrors)
+COPY_CALLS = (keep, upload_mirrors)
 
 
 async def serve_peer_api(

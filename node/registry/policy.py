@@ -7,7 +7,6 @@ from typing import NamedTuple
 from consensus.model.names import RepositoryName
 from consensus.model.residency import DeniedRegions
 from consensus.state.read.view import ReadTxn
-from consensus.version import SECOND_COPY_VERSION
 from node.cluster.members import members
 from node.cluster.settings import current_settings
 from replication.placement.planner import SAFE_COPIES
@@ -42,7 +41,7 @@ def push_wait(txn: ReadTxn, repository: RepositoryName) -> PushWait | None:
         is_project_rule = rule != cluster_durability_of(policy, name)
         return PushWait(rule.copies, rule.deadline_seconds, True, is_project_rule, denied_regions(policy, name))
 
-    if len(members(txn)) < SAFE_COPIES or txn.cluster_version < SECOND_COPY_VERSION:
+    if len(members(txn)) < SAFE_COPIES:
         return None
     if not waits_by_default(policy, name, current_settings(txn).default_copies):
         return None

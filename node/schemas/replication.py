@@ -152,21 +152,6 @@ class KeepRequest(Schema, frozen=True):
     cause: TransferCause = TransferCause.SECOND_COPY
 
 
-class Rc2CopiesRequest(Schema, frozen=True):
-    """The form of `KeepRequest` that a push of 1.0.0rc2 sends."""
-
-    repository: Annotated[str, Meta(max_length=255)]
-    blobs: BlobSizes
-    wait_seconds: Annotated[float, Meta(ge=0, le=MAX_WAIT_SECONDS)]
-
-
-class Rc2KeepRequest(Schema, frozen=True):
-    """The form of `KeepRequest` that the leader of 1.0.0rc2 sends."""
-
-    blobs: BlobSizes
-    fetch: bool
-
-
 class KeepResponse(Schema, frozen=True):
     """The result of a request to store copies of blobs.
 

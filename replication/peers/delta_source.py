@@ -26,7 +26,7 @@ class PeerDeltaSource:
     async def chunk_list(
         self, store: StoreId, digest: Digest, ranges: Sequence[range], average_bytes: int, max_bytes: int
     ) -> bytes:
-        """Return the records of the chunks in these ranges of the blob. A member of 1.0.0rc2 returns an error."""
+        """Return the records of the chunks in these ranges of the blob."""
         request = ChunkListRequest(str(digest), average_bytes, tuple((span.start, span.stop) for span in ranges))
         records = bytearray()
         async with self._peers.stream(store, CHUNK_LIST_PATH, 200, body=msgspec.json.encode(request)) as response:

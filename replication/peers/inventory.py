@@ -3,7 +3,7 @@
 A cached blob is one that a node stores although the metadata does not record that location. Each node gives every
 change to its inventory a sequence number, and lists each blob under the number of its latest change. A peer requests
 the changes after its cursor one page at a time, so lost or repeated pages are harmless. With the parameter `wait`, a
-request that finds no changes is held for up to LONG_POLL_SECONDS. Older members ignore it and respond at once.
+request that finds no changes is held for up to LONG_POLL_SECONDS.
 
 The pages restart from 0 if the node's incarnation has changed, which invalidates its sequence numbers, or if removals
 that the peer has not seen were compacted. The peer keeps its old entries until this full resync has finished, and then

@@ -18,7 +18,6 @@ REGION_HEADER = "meridian-region"  # The region of the member that sends a reque
 RECIPIENT_HEADER = "meridian-recipient"  # The qualified id of the member for which a request is meant.
 WRONG_RECIPIENT = "the node at this address is in another cluster, or is still joining"
 REASON_HEADER = "meridian-reason"  # The TransferReason of a request for blob data, as JSON.
-PROJECT_HEADER = "meridian-project"  # Its project, which is all that members below cluster version 20 send and read.
 SIZE_HEADER = "meridian-size"  # The number of bytes that an upload has received so far.
 UPLOAD_PREFETCH_STREAMS = 4  # The number of parallel connections over which an upload is prefetched.
 UPLOAD_PREFETCH_BLOCK_BYTES = 128 * 1024  # The size of the blocks that are sent round-robin over those connections.
@@ -65,9 +64,6 @@ class TransferReason(msgspec.Struct, frozen=True, array_like=True):
         """Return the reason that a request states. The cause is unknown if it states none that is valid."""
         with suppress(*DECODE_ERRORS):
             return msgspec.json.decode(headers.get(REASON_HEADER.encode(), b""), type=cls)
-        with suppress(*DECODE_ERRORS):
-            project = headers.get(PROJECT_HEADER.encode(), b"").decode("latin-1")
-            return cls(repository=msgspec.convert(project, _Name))
         return cls()
 
     @property
@@ -78,7 +74,7 @@ class TransferReason(msgspec.Struct, frozen=True, array_like=True):
     @property
     def headers(self) -> list[tuple[str, str]]:
         """The headers with which a request states this reason."""
-        return [(REASON_HEADER, msgspec.json.encode(self).decode()), (PROJECT_HEADER, self.project)]
+        return [(REASON_HEADER, msgspec.json.encode(self).decode())]
 
 
 NO_REASON = TransferReason()
@@ -90,7 +86,7 @@ MAX_AVERAGE_CHUNK_BYTES = 1024 * 1024
 
 
 class BatchedBlob(msgspec.Struct, frozen=True, array_like=True):
-    """One item of a batch, which is a request for several whole blobs. `project` is as in PROJECT_HEADER."""
+    """One item of a batch, which is a request for several whole blobs. `project` is that of the reason."""
 
     digest: Annotated[str, msgspec.Meta(max_length=160)]
     size_bytes: Annotated[int, msgspec.Meta(ge=0, le=MAX_BATCHED_BLOB_BYTES)]

@@ -237,7 +237,7 @@ class IntentWriter:
 
     def _may_hold_intent(self, repository: RepositoryName, txn: ReadTxn) -> bool:
         """Return whether a repository's blobs may be acknowledged early."""
-        if txn.cluster_version < FIRST_BLOB_VERSION:  # A member of 1.0.0rc2 copies only recorded blobs.
+        if txn.cluster_version < FIRST_BLOB_VERSION:  # The command that opens an intent needs it.
             return False
         if get_membership(txn) is None:
             # A gateway does not see the pending records of the others. Without a WAN, an exact quota is worth the wait.

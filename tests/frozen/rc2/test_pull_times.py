@@ -14,7 +14,7 @@ def rows(path, table):
         return connection.execute(f"SELECT * FROM {table}").fetchall()
 
 
-def test_one_file_has_the_rows_of_both_and_both_names(tmp_path):
+def test_one_file_has_the_rows_of_both(tmp_path):
     with tarfile.open(Path(__file__).with_name("data.tar.xz")) as archive:
         for name in ("pulls.sqlite", "usage.sqlite"):
             (tmp_path / name).write_bytes(archive.extractfile(f"./eu/{name}").read())
@@ -23,5 +23,9 @@ def test_one_file_has_the_rows_of_both_and_both_names(tmp_path):
     assert before["pulls"]
 
     asyncio.run(with_file(tmp_path, lambda _: None))
-    assert (tmp_path / "pulls.sqlite").samefile(tmp_path / "usage.sqlite")
-    assert {table: rows(tmp_path / name, table) for table, name in tables.items()} == before
+    assert not (tmp_path / "pulls.sqlite").exists()
+    assert {table: rows(tmp_path / "usage.sqlite", table) for table in tables} == before
+
+    (tmp_path / "pulls.sqlite").symlink_to("usage.sqlite")  # As 1.0.0rc3 leaves it.
+    asyncio.run(with_file(tmp_path, lambda _: None))
+    assert len(rows(tmp_path / "usage.sqlite", "unknown_pulls")) == 1

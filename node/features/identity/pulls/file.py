@@ -1,14 +1,14 @@
 """The SQLite file in which a member records its pulls and its usage counts. It also works without a quorum.
 
-Release 1.0.0rc2 has the table `pulls` in a file of its own. Its rows are moved here, and that file is replaced by a
-symbolic link to this one, so a node that is rolled back still finds every pull time.
+Release 1.0.0rc2 has the table `pulls` in a file of its own. Its rows are moved here. Release 1.0.0rc3 has left a
+symbolic link in its place.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 
 from consensus.system import clock, sqlite
@@ -67,13 +67,13 @@ def adopt_rc2_file(connection: sqlite.Connection, data_dir: Path) -> None:
         sqlite.Error, OSError: the old file is unreadable, and stays in place.
     """
     path = data_dir / RC2_PULLS_FILE
-    if path.is_symlink():
+    if path.is_symlink() or not path.exists():
         return
 
     connection.execute("PRAGMA synchronous = FULL")  # The copy must be on the disk before the original is deleted.
     try:
         with sqlite.transaction(connection):
-            if path.exists() and not path.is_symlink():
+            if path.exists():
                 connection.executemany(_MERGE_PULL, _read_rc2_file(path))
                 connection.execute("INSERT INTO unknown_pulls VALUES (?)", (clock.cluster_ms(),))
     finally:
@@ -81,8 +81,6 @@ def adopt_rc2_file(connection: sqlite.Connection, data_dir: Path) -> None:
 
     with sqlite.transaction(connection):  # Its lock keeps other processes from reading the old file meanwhile.
         path.unlink(missing_ok=True)
-        with suppress(OSError):  # Only a rollback needs the link.
-            path.symlink_to(USAGE_FILE)
 
 
 def _read_rc2_file(path: Path) -> list[tuple[str, str, int, int]]:

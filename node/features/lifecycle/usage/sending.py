@@ -17,7 +17,6 @@ from consensus.state.commands.base import Actor
 from consensus.state.commands.usage import DAY_MS, MAX_COUNTS, RecordUsage, UsageCount
 from consensus.system import clock, sqlite
 from consensus.system.tasks import run_all
-from consensus.version import PULLS_AND_TRANSFERS_VERSION
 from node.cluster.calls import peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.members import members
@@ -77,10 +76,9 @@ class UsageSender:
         member = self._member
         listed = await member.read_local(members)
         neighbors = [other.name for other in listed if other.region == member.region and other.name != member.member]
-        if member.has_cluster_version(PULLS_AND_TRANSFERS_VERSION):
-            with suppress(TimeoutError):
-                async with asyncio.timeout(READS_TIMEOUT_SECONDS):
-                    await run_all(self._add_reads_of(cluster, name) for name in neighbors)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(READS_TIMEOUT_SECONDS):
+                await run_all(self._add_reads_of(cluster, name) for name in neighbors)
 
         since_ms = first_kept_day(clock.cluster_ms() // DAY_MS) * DAY_MS
         has_more = True

@@ -17,7 +17,6 @@ from consensus.model.members import Member
 from consensus.state.read import catalog
 from consensus.state.read.cluster import get_membership
 from consensus.state.read.view import ReadTxn
-from consensus.version import SAFE_DEFAULTS_VERSION
 from node.cluster.calls import peer_call
 from node.config.buckets import bucket_type
 from node.config.schema import Config
@@ -83,8 +82,6 @@ async def is_chosen(context: ControllerContext, spec: BackupSchedule) -> bool:
         return True
     if own_name not in members:
         return False
-    if await context.read_local(lambda txn: txn.cluster_version) < SAFE_DEFAULTS_VERSION:
-        return context.leading_term is not None  # A leader of the previous release would run it in any case.
 
     replies = await _ask_others(context, DestinationRequest(spec.destination))
     writers = {reply.member: reply.may_write for reply in replies if reply.is_current}

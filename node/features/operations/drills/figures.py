@@ -38,23 +38,6 @@ def with_nulls(progress: DrillProgress) -> DrillProgress:
     return replace(progress, report=report)
 
 
-def without_nulls(progress: DrillProgress) -> DrillProgress:
-    """Return a progress that members below SCHEDULED_DRILLS_VERSION can decode. `with_nulls` undoes this."""
-    report = progress.report
-    if report is None:
-        return progress
-
-    report = replace(
-        report,
-        pull_rto_seconds=report.pull_rto_seconds or 0.0,
-        push_rto_seconds=report.push_rto_seconds or 0.0,
-        lost_tags=report.lost_tags or 0,
-        unavailable_blobs=report.unavailable_blobs or 0,
-        file_digest=None,
-    )
-    return replace(progress, report=report)
-
-
 def _of_incomplete_run(objective: DrillObjective) -> DrillObjective:
     is_recovery_time = objective.name in (PULL_RTO_LABEL, PUSH_RTO_LABEL)
     is_loss = objective.name in (RPO_LABEL, LOST_TAGS_LABEL, LOST_BLOBS_LABEL, UNAVAILABLE_BLOBS_LABEL)

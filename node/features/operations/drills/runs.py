@@ -28,7 +28,7 @@ from consensus.version import SCHEDULED_DRILLS_VERSION
 from node.access import ANONYMOUS
 from node.auth.job_accounts import JOB_ACCOUNTS, SCHEDULE_PREFIX
 from node.errors import Conflict, NotFound
-from node.features.operations.drills.figures import with_nulls, without_nulls
+from node.features.operations.drills.figures import with_nulls
 from node.features.operations.drills.run_events import events_of_change
 from node.features.operations.drills.schemas import MAX_ERROR_LENGTH, DrillProgress, DrillRun, DrillState
 from node.metadata.background_reads import LocalReader
@@ -197,7 +197,7 @@ def _store(
 ) -> DrillChange:
     unchanged = {kind: txn.kind_mod_index(kind) for kind in (RUN_KIND, SKIP_KIND)}
     if txn.cluster_version < SCHEDULED_DRILLS_VERSION:
-        write = DRILL_RUNS.write(run.id, replace(run, progress=without_nulls(run.progress)))
+        write = DRILL_RUNS.write(run.id, run)
         return DrillChange(run, WriteResources((write, *other_writes), unchanged))
 
     spec = msgspec.json.encode(run)

@@ -19,7 +19,6 @@ from consensus.state.read.cluster import get_membership
 from consensus.state.read.resources import list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
-from consensus.version import SAFE_DEFAULTS_VERSION
 from node.access import Action
 from node.auth.join_tokens import short_id
 from node.config.schema import Config
@@ -116,4 +115,4 @@ def _exposed_resources(txn: ReadTxn, kinds: Iterable[ResourceKind[Any]]) -> Iter
                 yield f"{kind.name} {stored.name}"
 
 
-CONTROLLER = Controller("key-replacement", replace_after_removals, since=SAFE_DEFAULTS_VERSION, needs_store=False)
+CONTROLLER = Controller("key-replacement", replace_after_removals, needs_store=False)

@@ -10,7 +10,6 @@ import msgspec
 
 from consensus.model.rules import PIN_KIND
 from consensus.system import clock
-from consensus.version import SAFE_DEFAULTS_VERSION
 from node.features.content.resources.api import ResourcesQuery, list_kinds, list_resources
 from node.features.identity.access.key_status import list_key_warnings
 from node.features.operations.members import diagnosis, exposed_keys
@@ -67,7 +66,7 @@ async def check_through_api(api: Api, status: ClusterStatus, errors: tuple[type[
         run("blobs", check(get_unknown_blobs, UnknownCountQuery(saved=True), diagnosis.check_unknown_blobs)),
         run("settings", check(get_cluster_settings, ApiRequest(), diagnosis.check_cluster_settings)),
         run("keys", check(list_key_warnings, ProjectRequest(), lambda keys: diagnosis.check_keys(keys.items))),
-        run("keys", _check_exposed_keys(api, status)),
+        run("keys", _check_exposed_keys(api)),
         run("jobs", _check_jobs(api)),
         run("scanners", check(get_scanners, ApiRequest(), diagnosis.check_scanners)),
         run("advisories", check(get_advisory_status, ApiRequest(), diagnosis.check_advisories)),
@@ -75,9 +74,7 @@ async def check_through_api(api: Api, status: ClusterStatus, errors: tuple[type[
     return findings + [finding for result in results for finding in result]
 
 
-async def _check_exposed_keys(api: Api, status: ClusterStatus) -> list[Finding]:
-    if status.cluster_version < SAFE_DEFAULTS_VERSION:
-        return []
+async def _check_exposed_keys(api: Api) -> list[Finding]:
     exposed = msgspec.convert(await api.get(exposed_keys.PATH, {}), exposed_keys.ExposedKeys)
     return list(diagnosis.check_exposed_keys(exposed))
 

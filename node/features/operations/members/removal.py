@@ -21,14 +21,12 @@ from consensus.state.read.cluster import get_membership
 from consensus.state.read.intents import intents_of
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
-from consensus.version import HANDOVER_VERSION, SAFE_DEFAULTS_VERSION
+from consensus.version import HANDOVER_VERSION
 from node.access import Action
-from node.auth import signing_keys
 from node.auth.join_tokens import reusable_tokens, short_id
 from node.cluster.former_members import HANDOVERS
 from node.errors import Conflict, InvalidRequest, MemberUnknown, SecretUnavailable
 from node.features.identity.audit.checkpoints import AUDIT_KEYS
-from node.features.operations.members.exposed_keys import replace_keys
 from node.features.operations.members.handover import hand_over
 from node.features.operations.members.members import (
     change_membership,
@@ -228,13 +226,7 @@ async def revoke_access(services: Services, name: str) -> list[str]:
     """End a lost member's read lease, and return warnings for the operator. The leader replaces the keys."""
     await services.proposer.propose(RemoveLeaseHolder(name))
 
-    warnings = await services.read(token_warnings) + await services.read(partial(_record_warnings, name))
-    cluster_version, membership = await services.read(lambda txn: (txn.cluster_version, get_membership(txn)))
-    if membership and cluster_version < SAFE_DEFAULTS_VERSION:  # The leader may run a release that replaces nothing.
-        await replace_keys(services.read, services.proposer, services.keyring, membership)
-        if await services.read(signing_keys.read_keys):
-            warnings.append("the token signing key was replaced, so users who logged in before must log in again")
-    return warnings
+    return await services.read(token_warnings) + await services.read(partial(_record_warnings, name))
 
 
 def token_warnings(txn: ReadTxn) -> list[str]:

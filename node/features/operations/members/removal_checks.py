@@ -17,7 +17,6 @@ from consensus.state.read.internal_kinds import InternalKind
 from consensus.state.read.resources import list_resources
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
-from consensus.version import SECOND_COPY_VERSION
 from node.cluster import calls
 from node.cluster.keeping import BATCH_SIZE, verification_batches, verify_copies
 from node.cluster.members import is_leaving
@@ -92,7 +91,7 @@ async def verify_remaining_copies(context: ControllerContext, layout: Layout, na
     A store that finds its copy corrupt fetches it again, if need be from the leaving member, and the next call goes on.
     """
     store = store_given_up(layout, name)
-    if not store or await context.read_local(lambda txn: txn.cluster_version) < SECOND_COPY_VERSION:
+    if not store:
         return True
 
     saved = progress = await context.read_local(partial(current_verification, layout, name))

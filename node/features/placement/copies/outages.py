@@ -17,7 +17,6 @@ from consensus.model.names import Digest, StoreId
 from consensus.state.commands.blobs import DropBlobLocations
 from consensus.state.commands.resources import WriteResources
 from consensus.system import clock
-from consensus.version import SECOND_COPY_VERSION
 from node.cluster.keeping import BATCH_SIZE, verify_copies
 from node.cluster.members import STORE_OUTAGES, StoreOutage, store_outages
 from node.features.placement.copies.queries import blobs_in_store, load_blobs
@@ -113,4 +112,4 @@ class OutageTracker:
         await self._context.propose_or_raise(WriteResources((STORE_OUTAGES.write(store, outage),)))
 
 
-CONTROLLER = Controller("store-outages", follow_outages, since=SECOND_COPY_VERSION, members_only=True)
+CONTROLLER = Controller("store-outages", follow_outages, members_only=True)

@@ -114,7 +114,7 @@ def test_old_consumers_and_images_are_forgotten(file: sqlite.Connection, monkeyp
         assert tuple(len(file.execute(f"SELECT * FROM {table}").fetchall()) for table in tables) == expected
 
 
-async def test_pull_times_survive_an_upgrade_and_a_rollback(tmp_path: Path) -> None:
+async def test_pull_times_survive_an_upgrade(tmp_path: Path) -> None:
     old_path = tmp_path / pulls_file.RC2_PULLS_FILE
     with closing(sqlite.connect(old_path)) as old_file:
         sqlite.run_script(
@@ -128,7 +128,7 @@ async def test_pull_times_survive_an_upgrade_and_a_rollback(tmp_path: Path) -> N
     known_since_ms = min(await asyncio.gather(*starts))
     record_pulls(tmp_path, pull_of("after", INDEX))
 
-    with closing(sqlite.connect(old_path)) as old_file:
-        before, after = old_file.execute("SELECT repository, time_ms, first_ms FROM pulls ORDER BY time_ms")
+    with closing(sqlite.connect(tmp_path / pulls_file.USAGE_FILE)) as new_file:
+        before, after = new_file.execute("SELECT repository, time_ms, first_ms FROM pulls ORDER BY time_ms")
     assert (before, after[0]) == (("before", 2, 1), "after")
     assert after[1] - 300_000 < known_since_ms <= after[1]

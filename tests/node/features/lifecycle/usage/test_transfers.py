@@ -198,9 +198,8 @@ async def test_console_shows_the_causes(api: ManagedNode) -> None:
     ("headers", "expected"),
     [
         (EVERYWHERE.headers, EVERYWHERE),
-        ([("meridian-project", "team")], TransferReason(repository="team")),
-        ([("meridian-reason", '["later cause"]'), ("meridian-project", "team")], TransferReason(repository="team")),
-        ([("meridian-reason", "\xff"), ("meridian-project", "\xff")], TransferReason()),
+        ([("meridian-reason", '["later cause"]')], TransferReason()),
+        ([("meridian-reason", "\xff")], TransferReason()),
     ],
 )
 def test_reason_in_the_headers(headers: list[tuple[str, str]], expected: TransferReason) -> None:

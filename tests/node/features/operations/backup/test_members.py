@@ -75,12 +75,6 @@ async def test_member_whose_disk_has_stopped_its_log_is_passed_over(registry: Re
     assert [await members.is_chosen(running[name], spec) for name in ("eu", "us")] == [True, False]
 
 
-async def test_leader_runs_the_schedules_during_an_upgrade(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(members, "SAFE_DEFAULTS_VERSION", 1000)
-    spec = BackupSchedule(destination=str(registry.root / "backup"))
-    assert [name for name, context in contexts(registry).items() if await members.is_chosen(context, spec)] == ["us"]
-
-
 async def test_destination_without_a_region_may_be_in_that_of_any_voter(registry: Registry) -> None:
     contexts(registry)
     scope = registry.node.views.read_blocking(lambda txn: BackupSchedule(destination="/backups").scope(txn, ["eu"]))

@@ -117,20 +117,6 @@ async def test_a_stored_run_of_an_earlier_release_gets_null_figures(secured: Sec
     assert [(mark.y, mark.objective_y) for mark in pushes.marks] == [(98, 0), (None, None), (None, 0)]
 
 
-async def test_members_of_the_previous_release_can_read_a_run(
-    secured: SecuredNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(ReadTxn, "cluster_version", 18)
-    api = secured.admin
-    await put(api, "a", report=REFUSED | {"pull_rto_seconds": None, "file_digest": f"sha256:{'0' * 64}"})
-
-    stored = await api.services.read(lambda txn: get_resource(txn, "DrillRun", "a"))
-    assert stored
-    assert json.loads(stored.spec)["progress"]["report"]["pull_rto_seconds"] == 0
-    assert (await api.get("/drill-runs/a"))["progress"]["report"]["pull_rto_seconds"] is None
-    assert await api.items("/events", types="drill.*") == []
-
-
 async def test_only_the_pushes_of_a_running_drill_are_left_out_of_the_lists(secured: SecuredNode) -> None:
     api = secured.admin
     await api.node.push_image(CANARY, "before")

@@ -26,6 +26,7 @@ def test_failed_checks_of_the_proxy_the_blobs_and_the_jobs_are_warnings(monkeypa
         raise RequestFailed("timed out", timed_out=True)
 
     monkeypatch.setattr(ApiClient, "call", call)
+    monkeypatch.setattr(ApiClient, "request", lambda client, *_: call(client, None, None))
     monkeypatch.setattr(diagnosis, "check_cluster", lambda *_: ())
 
     report = json.loads(CliRunner().invoke(doctor, "--server unix:///node.sock --json", catch_exceptions=False).stdout)

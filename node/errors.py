@@ -46,7 +46,7 @@ from consensus.model.projects import split_name
 from consensus.model.residency import DeniedRegions
 from consensus.model.rules import TagRule, TagRules, Violation, attachment_subject
 from node.units import format_duration, format_size
-from replication.durability.quorum import MissingCopies
+from replication.copies.quorum import MissingCopies
 
 
 @dataclass(frozen=True, slots=True)

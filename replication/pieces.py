@@ -50,6 +50,11 @@ class Pieces:
         """Whether every byte of the blob has been received."""
         return self.received_bytes == self.size_bytes
 
+    @property
+    def verified_bytes(self) -> int:
+        """The number of verified bytes in all pieces."""
+        return sum(self._verified)
+
     def start(self, piece: int) -> int:
         """Return the blob offset at which the piece starts."""
         return piece * self.piece_bytes

@@ -32,7 +32,7 @@ class SourceReport(msgspec.Struct, frozen=True, kw_only=True):
 class TransferReport(msgspec.Struct, frozen=True, kw_only=True):
     """A blob that this node is fetching.
 
-    `received_bytes` have been downloaded, and `verified_bytes` of those have been hashed. `readers` is the number of
+    `received_bytes` have been downloaded, and `verified_bytes` of those have been checked. `readers` is the number of
     readers waiting for the blob, and `requests` is the number of range requests in flight. `source_errors` counts the
     failed range requests by cause.
     """

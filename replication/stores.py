@@ -17,8 +17,7 @@ The implementations are in `node.storage`. All of them must pass the shared test
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Collection, Mapping
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Callable, Mapping
 from typing import NamedTuple, Protocol
 
 from consensus.model.names import Digest, StoreId
@@ -26,6 +25,7 @@ from consensus.state.commands.blobs import BlobDescriptor
 from replication.pieces import Pieces
 
 NO_OWNER = "0" * 8  # The owner ID of uploads that have no particular owner.
+MAX_GAP_BYTES = 128 * 1024  # Each request to a bucket or a member takes a round trip.
 MAX_RECEIVED_BODIES = 1024  # The longest list of request bodies that an upload can store.
 
 # Blocks while it makes a durable record of a blob, and returns whether it did.
@@ -97,7 +97,20 @@ class ReceivedBody(NamedTuple):
 
 
 class BlobReader(Protocol):
-    """An open blob. It stays readable until it is closed, even if the blob is deleted in the meantime."""
+    """An open blob. It stays readable until it is closed, even if the blob is deleted in the meantime.
+
+    Every reader implements this class, whether its bytes come from a file, a bucket, a download or another member.
+    """
+
+    @property
+    def is_remote(self) -> bool:
+        """Whether it waits for another node, and must read the range for which it was opened in order."""
+        return False
+
+    @property
+    def max_gap_bytes(self) -> int:
+        """The largest gap between two ranges that is cheaper to read than to skip. A file reads none."""
+        return MAX_GAP_BYTES
 
     @property
     def size_bytes(self) -> int:
@@ -112,6 +125,18 @@ class BlobReader(Protocol):
         Raises:
             StoreFailed: the read failed.
         """
+
+    def expect(self, stop: int, *, may_end_early: bool = False) -> None:
+        """Announce that the reads continue in order up to `stop`, although perhaps only for a small part of that."""
+        return
+
+    def read_cached(self, offset: int, length: int) -> bytes:
+        """Return the prefix of a range that can be read without any wait. Raises StoreFailed."""
+        return b""
+
+    async def find_cached(self, offset: int, length: int) -> tuple[int, int] | None:
+        """Return a file descriptor, and how many of its bytes at `offset` are sendable from the page cache, or None."""
+        return None
 
     def close(self) -> None:
         """Close the reader. This is idempotent."""
@@ -284,7 +309,7 @@ class Download(Protocol):
 
     @property
     def download_id(self) -> str:
-        """The ID of the download, a UUID. Bytes that were verified under this ID never change."""
+        """The ID of the download. Bytes that were verified under this ID never change."""
 
     @property
     def pieces(self) -> Pieces:
@@ -357,17 +382,6 @@ class Download(Protocol):
         """
 
 
-class DownloadBatch(Protocol):
-    """Small blobs that are downloaded whole, and cannot be resumed or read before they are stored."""
-
-    @property
-    def missing(self) -> Collection[Digest]:
-        """The blobs that have not been stored yet."""
-
-    async def commit(self, digest: Digest, content: bytes) -> None:
-        """Verify one of the missing blobs, and make it durable and visible. Errors are as for `Download.commit`."""
-
-
 class DownloadStore(Protocol):
     """Storage for partly downloaded blobs."""
 
@@ -384,8 +398,15 @@ class DownloadStore(Protocol):
             StoreFailed: the download could not be opened.
         """
 
-    def open_batch(self, sizes: Mapping[Digest, int]) -> AbstractAsyncContextManager[DownloadBatch]:
-        """Prepare to store small blobs, given their sizes in bytes. The errors are those of `open_download`."""
+    async def find_missing(self, sizes: Mapping[Digest, int]) -> set[Digest]:
+        """Return those of the blobs that are not stored, given their sizes. The errors are those of `open_download`."""
+
+    async def store_whole(self, digest: Digest, content: bytes, is_wanted: Callable[[Digest], bool]) -> None:
+        """Verify a small blob and store it durably, or protect the stored copy as `BlobStore.retain` does.
+
+        `is_wanted` is called when the blob's file exists, so a later purge finds that file. If it returns False, the
+        error is BlobDenied. The other errors are those of `Download.commit`.
+        """
 
     async def remove_expired(self, idle_seconds: float) -> int:
         """Remove the unlocked downloads that have been idle for `idle_seconds`, and return how many."""

@@ -49,3 +49,11 @@ async def wait_in_steps(future: asyncio.Future[Any], seconds: float) -> None:
     with suppress(TimeoutError):
         async with timeout_in_steps(seconds):
             await asyncio.wait([future])
+
+
+async def wait_for_event(event: asyncio.Event, seconds: float) -> bool:
+    """Wait until the event is set or `seconds` of real time have passed, and return whether it is set."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
+    return event.is_set()

@@ -14,9 +14,11 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Protocol, get_type_hints
 
+import msgspec
+
 from consensus.model.names import Digest
 from node.cluster.this_member import PLAN_SECONDS, ThisMember
-from node.schemas.base import NoArguments, Schema
+from node.schemas.base import NoArguments
 from node.schemas.replication import (
     BlobPresence,
     DigestsRequest,
@@ -51,7 +53,7 @@ class MemberContext(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class PeerCall[S, Q: Schema, R: MemberReply]:
+class PeerCall[S, Q: msgspec.Struct, R: MemberReply]:
     """A call that sends a request `Q` to a member and returns a reply `R`. Its handler needs the context `S`.
 
     `processing_seconds` returns the longest time that the member may spend on a request. The caller adds that time to
@@ -66,7 +68,7 @@ class PeerCall[S, Q: Schema, R: MemberReply]:
     needs_store: bool = True
 
 
-def peer_call[S, Q: Schema, R: MemberReply](
+def peer_call[S, Q: msgspec.Struct, R: MemberReply](
     path: str, *, processing_seconds: Callable[[Any], float] = lambda _: 0.0, needs_store: bool = True
 ) -> Callable[[Callable[[S, Q], Awaitable[R]]], PeerCall[S, Q, R]]:
     """Declare a handler as the call at `/meridian/peer/v1/<path>`, with the types in its annotations.

@@ -20,10 +20,9 @@ from node.cluster.calls import MemberContext, MemberReply, PeerCall
 from node.cluster.members import Probes, members, read_layout
 from node.cluster.this_member import ThisMember
 from node.metadata.background_reads import LocalReader
-from node.schemas.base import Schema
 from node.schemas.replication import MAX_DIGESTS, BlobPresence, DigestsRequest, FetchBlobsResponse
 from replication.peers.directory import PeerError, PeerProtocolError, PeerUnreachable
-from replication.peers.messages import PeerRequest, PeerRequester, PeerResponse
+from replication.peers.messages import PeerRequest, PeerRequester
 from replication.placement.planner import ClusterMember, Layout
 
 REQUEST_TIMEOUT_SECONDS = 4.0  # Many clients time out after 5 s in total.
@@ -70,7 +69,7 @@ class ClusterClient:
         """This member."""
         return self._this_member
 
-    async def call[Q: Schema, R: MemberReply](
+    async def call[Q: msgspec.Struct, R: MemberReply](
         self, member: str, call: PeerCall[Any, Q, R], request: Q
     ) -> R | UnreachableMember:
         """Send a request to another member and return its reply, or the reason why there is none."""
@@ -83,7 +82,9 @@ class ClusterClient:
                     response = await self._peers.request(member, build())
                 except PeerUnreachable:  # Retry once, because a pooled connection may have been closed.
                     response = await self._peers.request(member, build())
-            reply = _decode_response(member, response, call.reply_type)
+            if response.status != 200:
+                raise PeerProtocolError(f"{member} responded with HTTP status {response.status}")
+            reply = decode_reply(member, response.body, call.reply_type)
         except TimeoutError:
             return UnreachableMember(member, self._region(member), f"no response within {seconds:.0f} s")
         except PeerError as error:
@@ -91,13 +92,13 @@ class ClusterClient:
 
         return reply
 
-    async def call_others[Q: Schema, R: MemberReply](
+    async def call_others[Q: msgspec.Struct, R: MemberReply](
         self, call: PeerCall[Any, Q, R], request: Q
     ) -> list[R | UnreachableMember]:
         """Send a request to all other members concurrently, and return the results in the order of their names."""
         return await asyncio.gather(*(self.call(member, call, request) for member in self.others))
 
-    async def call_each[Q: Schema, R: MemberReply](
+    async def call_each[Q: msgspec.Struct, R: MemberReply](
         self, members: Sequence[str], call: PeerCall[MemberContext, Q, R], request: Q
     ) -> list[R | UnreachableMember]:
         """Send a request to the given members concurrently. An error from this member's own handler is raised."""
@@ -108,7 +109,7 @@ class ClusterClient:
             )
         )
 
-    async def call_all[Q: Schema, R: MemberReply](
+    async def call_all[Q: msgspec.Struct, R: MemberReply](
         self, call: PeerCall[MemberContext, Q, R], request: Q
     ) -> list[R | UnreachableMember]:
         """Send a request to all members concurrently, and return this member's reply first.
@@ -230,7 +231,7 @@ def _digests_request(digests: Sequence[Digest], *, include_report: bool = False)
     return DigestsRequest(digests=tuple(map(str, digests)), include_report=include_report)
 
 
-def build_request[Q: Schema](call: PeerCall[Any, Q, Any], request: Q, timeout_seconds: float) -> PeerRequest:
+def build_request[Q: msgspec.Struct](call: PeerCall[Any, Q, Any], request: Q, timeout_seconds: float) -> PeerRequest:
     """Build the HTTP request for a call. It can be sent only once."""
     body = msgspec.json.encode(request)
 
@@ -241,11 +242,10 @@ def build_request[Q: Schema](call: PeerCall[Any, Q, Any], request: Q, timeout_se
     return PeerRequest("POST", call.path, headers, chunks(), expect_continue=False, timeout_seconds=timeout_seconds)
 
 
-def _decode_response[R: MemberReply](member: str, response: PeerResponse, response_type: type[R]) -> R:
-    if response.status != 200:
-        raise PeerProtocolError(f"{member} responded with HTTP status {response.status}")
+def decode_reply[R: MemberReply](member: str, body: bytes, reply_type: type[R]) -> R:
+    """Decode a member's reply. Raises PeerProtocolError if it is invalid, or names another member."""
     try:
-        result = msgspec.json.decode(response.body, type=response_type)
+        result = msgspec.json.decode(body, type=reply_type)
     except DECODE_ERRORS as error:
         raise PeerProtocolError(f"{member} sent an invalid response: {error}"[:300]) from error
     if result.member != member:

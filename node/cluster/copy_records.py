@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextvars import Context
 
 from consensus.errors import LogError
@@ -16,11 +16,9 @@ from consensus.proposer import Proposer
 from consensus.state.commands.blobs import BlobCopy, RecordCopies
 from consensus.system import clock
 from consensus.system.tasks import run_all
-from node.runtime.shared_tick import until_shared_tick
+from replication.timing import TICK_SECONDS
 
 COPIES_PER_COMMAND = 256
-RECORD_SECONDS = 1.0  # The interval at which copies are recorded, unless they fill a command.
-BUSY_RECORD_SECONDS = 3.0
 MAX_QUEUED = 100_000  # The leader finds further copies by itself.
 
 log = logging.getLogger(__name__)
@@ -39,9 +37,8 @@ class CopyRecorder:
     `unrecorded` has the blobs whose records are on their way.
     """
 
-    def __init__(self, proposer: Proposer, is_busy: Callable[[], bool] = lambda: False) -> None:
+    def __init__(self, proposer: Proposer) -> None:
         self._proposer = proposer
-        self._is_busy = is_busy
         self._queued: list[BlobCopy] = []
         self._task: asyncio.Task[None] | None = None
         self.unrecorded: set[Digest] = set()
@@ -63,11 +60,9 @@ class CopyRecorder:
 
     async def _record_queued(self) -> None:
         while self._queued:
-            if self._is_busy():
-                await until_shared_tick()
             copies = self._queued
             self._queued = []
-            next_at = clock.monotonic() + (BUSY_RECORD_SECONDS if self._is_busy() else RECORD_SECONDS)
+            next_at = clock.monotonic() + TICK_SECONDS
             try:
                 await record_copies(self._proposer, copies)
             except LogError as error:

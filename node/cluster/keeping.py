@@ -1,6 +1,7 @@
-"""The one call that makes a copy of a blob at a member. `node.cluster.copy_records` records the result.
+"""Makes copies at this member: it confirms, fetches or receives blobs, and reports its progress.
 
-A push, a second copy, a drain, a removal and a residency rule differ only in the priority and in how long they wait.
+A push, a second copy, a drain, a removal and a residency rule all use the call `keep`. They differ only in the priority
+and in how long they wait. `node.cluster.copy_records` records the result.
 
 A member confirms a blob only if its own store has it, synced under its final name. Confirming touches the blob, which
 protects it from garbage collection for an hour.
@@ -9,36 +10,44 @@ protects it from garbage collection for an hour.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, suppress
+from collections import deque
+from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping, Sequence
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
+from itertools import batched
+from typing import Any
 
-from consensus.errors import StateRejected
+import msgspec
+
+from consensus.errors import DECODE_ERRORS, StateRejected
 from consensus.model.names import Digest, RepositoryName, StoreId
+from consensus.model.projects import project_of
 from consensus.state.read.view import ReadTxn
-from consensus.system import clock, sqlite
+from consensus.system import sqlite
 from consensus.system.tasks import run_all, task_group
+from consensus.system.timeouts import wait_for_event
 from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.members import members
 from node.cluster.this_member import ThisMember
 from node.cluster.traffic import count_received
-from node.schemas.replication import (
-    KeepRequest,
-    KeepResponse,
-)
+from node.errors import ContentTooLarge
+from node.http.errors import MalformedRequest
 from node.storage.verification import verify_stored
-from replication.fetch.sources import BlobRequest, TransferError
-from replication.peers.messages import TransferCause, TransferReason
+from replication.copies.messages import KeepRequest, KeepResponse
+from replication.copies.sending import MAX_SENT_BYTES
+from replication.copies.targets import Reports
+from replication.fetch.sources import BlobRequest, Priority, TransferError, message_batches
+from replication.peers.directory import PeerError, PeerProtocolError
+from replication.peers.messages import BlobBatchRequest, RemoteUpload, TransferCause, TransferReason, split_batch
 from replication.placement.planner import Blob, ClusterMember, Exclusion, Layout
-from replication.stores import StoreError, StoreFailed, StoreFull, StoreUnavailable
+from replication.stores import DownloadStore, StoreError, StoreFailed, StoreFull
+from replication.timing import LATE_SECONDS, RETRY_SECONDS, TICK_SECONDS
 
-# The least time for confirming stored blobs. The caller times out a few seconds after the wait that it has requested.
-CONFIRM_SECONDS = 3.0
-BATCH_SIZE = 100  # This many blobs are confirmed and fetched before any more are looked at.
-FIRST_POLL_SECONDS = 0.01
-POLL_SECONDS = 0.1  # The longest pause between two looks at the store or the state.
+SENT_BATCH_PATH = "/meridian/peer/v1/sent-batches"
+BATCH_SIZE = 100  # This many blobs are confirmed, and their fetches started, before any more are looked at.
+MAX_COPY_REPOSITORIES = 64  # A copy belongs to a project if that many of the blob's repositories all do.
 MIN_VERIFY_BYTES_PER_SECOND = 2_000_000  # The caller's timeout assumes this rate.
 MAX_VERIFY_BYTES = 256 * 1024 * 1024  # In one request, unless it has only one blob.
 
@@ -51,35 +60,26 @@ def _processing_seconds(request: KeepRequest) -> float:
 
 @peer_call("keep", processing_seconds=_processing_seconds)
 async def keep(context: MemberContext, request: KeepRequest) -> KeepResponse:
-    """Return which of the blobs the member stores durably, and fetch the others.
+    """Return the only report on a request that is not streamed."""
+    (report,) = [report async for report in keep_reports(context.this_member, request)]
+    return report
 
-    If there are too many blobs to confirm in time, the reply lists some, and the caller asks again for the rest.
 
-    Raises:
-        InvalidName: the request has an invalid repository name.
+def keep_reports(this_member: ThisMember, request: KeepRequest) -> Reports:
+    """Report which of the blobs the member stores durably, and fetch the others. Raises InvalidName.
+
+    If there are too many blobs to confirm in time, the reports list some, and the caller asks again for the rest.
     """
-    this_member = context.this_member
     if request.repository:
         RepositoryName.parse(request.repository)
-    reply = partial(KeepResponse, member=this_member.member, region=this_member.region, store_id=this_member.store_id)
-    if exclusion := this_member.read_blocking(partial(own_exclusion, this_member.member, request.repository)):
-        return reply(denied=True, reason=exclusion)
+    copy = _Keep(this_member, request)
+    return copy.reports(copy.run(), is_streamed=request.is_streamed)
 
-    copy = _Copy(this_member, request)
-    if request.verify:
-        await copy.discard_corrupt()
-    with suppress(TimeoutError):
-        async with asyncio.timeout(max(request.wait_seconds, CONFIRM_SECONDS)):
-            await copy.store_contents()
-            await copy.confirm_and_fetch()
 
-    missing = copy.missing.copy()
-    stored = tuple(str(digest) for digest in copy.sizes if digest not in missing)
-    is_fetching = missing and request.priority != "none"
-    received_bytes = await this_member.received_bytes(missing) if is_fetching else 0
-    return reply(
-        stored=stored, received_bytes=received_bytes, reason=copy.failure, has_store_failed=copy.has_store_failed
-    )
+def store_batch(this_member: ThisMember, downloads: DownloadStore, body: AsyncIterator[bytes]) -> Reports:
+    """Store the blobs of a batch that another member sends. Raises MalformedRequest and ContentTooLarge."""
+    copy = _Copy(this_member)
+    return copy.reports(copy.receive(downloads, body), is_streamed=True)
 
 
 def own_exclusion(name: str, repository: str, txn: ReadTxn) -> Exclusion | None:
@@ -90,122 +90,198 @@ def own_exclusion(name: str, repository: str, txn: ReadTxn) -> Exclusion | None:
 
 
 class _Copy:
-    """The work for one request. `failure` is the first reason why a blob could not be fetched."""
+    """The progress of one request. Its attributes are those of `KeepResponse`."""
 
-    def __init__(self, this_member: ThisMember, request: KeepRequest) -> None:
+    def __init__(self, this_member: ThisMember) -> None:
         self._this_member = this_member
-        self._request = request
-        self._reason = TransferReason(request.cause, request.repository)
-        self._deadline = clock.monotonic() + request.wait_seconds
-        self.sizes = {Digest.parse(text): size_bytes for text, size_bytes in request.blobs}
-        self.missing = set(self.sizes)
-        self.failure = ""
-        self.has_store_failed = False
+        self._changed = asyncio.Event()
+        self._stored = deque[Digest]()  # Threads append to it.
+        self._received_bytes: dict[object, int] = {}  # By the fetch.
+        self._reason = ""
+        self._denied = False
+        self._has_store_failed = False
+        self._is_queued = False
 
-    async def discard_corrupt(self) -> None:
-        for digest in self.sizes:
+    async def reports(self, work: Coroutine[Any, Any, None], *, is_streamed: bool) -> Reports:
+        task = asyncio.create_task(work)
+        task.add_done_callback(lambda _: self._changed.set())
+        try:
+            while is_streamed and not task.done():
+                await wait_for_event(self._changed, TICK_SECONDS)
+                self._changed.clear()
+                if not task.done():
+                    yield self._report(is_last=False)
+            try:
+                await task
+            except (StoreError, TransferError) as error:
+                self._fail(error)
+            yield self._report(is_last=True)
+        finally:
+            task.cancel()
+
+    async def receive(self, downloads: DownloadStore, chunks: AsyncIterator[bytes]) -> None:
+        body = bytearray()
+        async for chunk in chunks:
+            body += chunk
+            self._received_bytes[chunks] = len(body)
+            if len(body) > 2 * MAX_SENT_BYTES:
+                raise ContentTooLarge("a batch of blobs", 2 * MAX_SENT_BYTES)
+
+        listing_end = body.find(b"\n")
+        try:
+            blobs = msgspec.json.decode(body[:listing_end], type=BlobBatchRequest).blobs
+        except DECODE_ERRORS as error:
+            raise MalformedRequest(f"the batch does not begin with the list of its blobs: {error}") from error
+        contents = split_batch(blobs, body, listing_end + 1)
+        del body
+
+        allowed = {}
+        denied = set(filter(self._is_excluded, {blob.reason.repository for blob in blobs}))
+        for blob in blobs:
+            digest = Digest.parse(blob.digest)
+            count_received(blob.reason, len(contents.get(digest, b"")))
+            if digest in contents and blob.reason.repository not in denied:
+                allowed[digest] = contents[digest]
+
+        async def store(digest: Digest, content: bytes) -> None:
+            try:
+                await downloads.store_whole(digest, content, lambda _: True)
+                self._stored.append(digest)
+            except StoreError as error:
+                self._fail(error)
+
+        await run_all(map(store, allowed, allowed.values(), strict=True))
+
+    def _is_excluded(self, repository: str) -> bool:
+        exclusion = self._this_member.read_blocking(partial(own_exclusion, self._this_member.member, repository))
+        self._reason = self._reason or exclusion or ""
+        return exclusion is not None
+
+    def _fail(self, error: Exception) -> None:
+        self._reason = self._reason or f"{type(error).__name__}: {error}"
+        self._has_store_failed |= isinstance(error, StoreFull | StoreFailed)
+
+    def _report(self, *, is_last: bool) -> KeepResponse:
+        own = self._this_member
+        stored = tuple(str(self._stored.popleft()) for _ in range(len(self._stored)))
+        progress = (stored, sum(self._received_bytes.values()), self._reason, self._denied, self._has_store_failed)
+        return KeepResponse(own.member, own.region, own.store_id, *progress, self._is_queued, is_last)
+
+
+class _Keep(_Copy):
+    def __init__(self, this_member: ThisMember, request: KeepRequest) -> None:
+        super().__init__(this_member)
+        self._request = request
+        self._transfer_reason = TransferReason(request.cause, request.repository)
+        self._sizes = {Digest.parse(text): size_bytes for text, size_bytes in request.blobs}
+        self._missing = set(self._sizes)
+        self._described = {Digest.parse(blob.digest): blob for blob in request.unrecorded}
+
+    async def run(self) -> None:
+        request = self._request
+        self._denied = self._is_excluded(request.repository)
+        if self._denied:
+            return
+        for digest in self._sizes if request.verify else ():
             await verify_stored(self._this_member.store, digest)
 
-    async def store_contents(self) -> None:
-        contents = {Digest.parse(text): content for text, content in self._request.contents.items()}
-        await run_all(self._store(digest, content) for digest, content in contents.items() if digest in self.missing)
+        deadline = asyncio.get_running_loop().time() + request.wait_seconds
+        with suppress(TimeoutError):  # Confirming gets a few seconds, which the caller adds to its timeout.
+            async with asyncio.timeout(max(request.wait_seconds, LATE_SECONDS)) as timeout, task_group() as group:
+                if request.upload:
+                    await self._follow(
+                        RemoteUpload(request.upload.member, request.repository, request.upload.upload_id)
+                    )
+                for batch in batched(self._sizes, BATCH_SIZE, strict=False):
+                    missing = await self._confirm(batch)
+                    if missing and request.priority != "none":
+                        group.create_task(self._fetch(missing))
+                if request.wait_seconds:
+                    timeout.reschedule(deadline)
 
-    async def _store(self, digest: Digest, content: bytes) -> None:
-        """Store a blob. After a failure it is fetched, which reports the reason."""
-        count_received(self._reason, len(content))
-        with suppress(StoreError):
-            await self._this_member.store_content(digest, content)
-            self.missing.discard(digest)
-
-    async def confirm_and_fetch(self) -> None:
-        digests = [digest for digest in self.sizes if digest in self.missing]
-        for start in range(0, len(digests), BATCH_SIZE):
-            batch = await self._confirm(digests[start : start + BATCH_SIZE])
-            if batch and self._request.priority == "background":
-                await self._fetch_in_background(batch)
-            elif batch and self._request.priority == "demand":
-                await self._until_deadline(self._fetch_at_once(batch))
-
-    async def _fetch_at_once(self, digests: Sequence[Digest]) -> None:
-        """Fetch each blob as soon as it is known. This member may not have applied its record yet."""
-        pause_seconds = FIRST_POLL_SECONDS
-        async with task_group() as group:
-            while True:
-                fetches = {fetch.digest: fetch for fetch in await self._fetch_requests(digests)}
-                await self._this_member.prefetch(list(fetches.values()))
-                for fetch in fetches.values():
-                    group.create_task(self._fetch_on_demand(fetch))
-
-                digests = [digest for digest in digests if digest not in fetches]
-                if not digests:
-                    return
-                await asyncio.sleep(pause_seconds)
-                pause_seconds = min(2 * pause_seconds, POLL_SECONDS)
-
-    async def _fetch_in_background(self, digests: Sequence[Digest]) -> None:
-        await self._this_member.queue_copies(await self._fetch_requests(digests))
-        if self._request.wait_seconds:
-            await self._until_deadline(self._poll(digests))
-
-    async def _until_deadline(self, waiting: Awaitable[object]) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(self._deadline - clock.monotonic()):
-                await waiting
+    async def _follow(self, upload: RemoteUpload) -> None:
+        replicator = self._this_member.replicator
+        assert replicator
+        if self._described:
+            await replicator.adopt_upload(upload, self._describe(next(iter(self._described))))
+            return
+        async with aclosing(replicator.follow_upload(upload)) as updates:
+            async for received_bytes in updates:
+                self._received_bytes[upload] = received_bytes
+                self._changed.set()
+        self._reason = "the member does not follow the upload"
 
     async def _confirm(self, digests: Sequence[Digest]) -> list[Digest]:
         """Confirm the blobs that are stored, and return the others."""
-        await self._this_member.confirm({digest: self.sizes[digest] for digest in digests}, self.missing.discard)
-        return [digest for digest in digests if digest in self.missing]
+
+        def on_stored(digest: Digest) -> None:
+            self._missing.discard(digest)
+            self._stored.append(digest)
+
+        await self._this_member.confirm({digest: self._sizes[digest] for digest in digests}, on_stored)
+        return [digest for digest in digests if digest in self._missing]
+
+    async def _fetch(self, digests: Sequence[Digest]) -> None:
+        """Fetch each blob as soon as it is known. This member may not have applied its record yet."""
+        async with task_group() as group:
+            while digests:
+                fetches = {fetch.digest: fetch for fetch in await self._fetch_requests(digests)}
+                for batch in message_batches(fetches.values()):
+                    group.create_task(self._await_fetches(batch))
+                digests = [digest for digest in digests if digest not in fetches and self._request.wait_seconds]
+                await asyncio.sleep(RETRY_SECONDS if digests else 0)
+
+    async def _await_fetches(self, fetches: list[BlobRequest]) -> None:
+        assert self._this_member.replicator
+        async with aclosing(self._this_member.replicator.fetch_copies(fetches)) as updates:
+            async for progress in updates:
+                await self._confirm(progress.stored)
+                self._received_bytes[updates] = progress.received_bytes
+                self._is_queued = progress.is_queued
+                self._reason = self._reason or progress.reason
+                self._has_store_failed |= progress.has_store_failed
+                if not self._request.wait_seconds:
+                    return
+                if self._missing:  # Otherwise the last report follows at once.
+                    self._changed.set()
+
+    def _describe(self, digest: Digest) -> BlobRequest:
+        blob = self._described[digest]
+        return BlobRequest(digest, blob.size_bytes, (StoreId(self._request.source_store),), blob.parts)
 
     async def _fetch_requests(self, digests: Sequence[Digest]) -> list[BlobRequest]:
         """Describe the blobs as the request does if the log may lack them, and otherwise as the state does."""
-        sources = (StoreId(self._request.source_store),)
-        described = {Digest.parse(blob.digest): blob for blob in self._request.unrecorded}
-        fetches = [
-            BlobRequest(digest, described[digest].size_bytes, sources, described[digest].parts)
-            for digest in digests
-            if digest in described
-        ]
-        if recorded := [digest for digest in digests if digest not in described]:
+        fetches = [self._describe(digest) for digest in digests if digest in self._described]
+        if recorded := [digest for digest in digests if digest not in self._described]:
             fetches += (await self._this_member.blob_requests(recorded)).values()
+        if self._request.priority == "demand":
+            return [replace(fetch, reason=self._transfer_reason) for fetch in fetches]
+        return await self._this_member.read_local(lambda txn: [self._as_background(txn, fetch) for fetch in fetches])
 
-        return [replace(fetch, reason=self._reason) for fetch in fetches]
+    def _as_background(self, txn: ReadTxn, fetch: BlobRequest) -> BlobRequest:
+        reason = self._transfer_reason
+        repositories = txn.repositories_with(fetch.digest, MAX_COPY_REPOSITORIES)
+        if not reason.repository and len(set(map(project_of, repositories))) == 1:
+            reason = TransferReason(reason.cause, repositories[0])
+        return replace(fetch, priority=Priority.POLICY, reason=reason)
 
-    async def _poll(self, digests: Sequence[Digest]) -> None:
-        while digests:
-            await asyncio.sleep(POLL_SECONDS)
-            digests = await self._confirm(digests)
 
-    async def _fetch_on_demand(self, fetch: BlobRequest) -> None:
-        try:
-            await self._this_member.fetch_on_demand(fetch)
-            await self._confirm([fetch.digest])
-        except (TransferError, StoreError) as error:
-            self.failure = self.failure or f"{type(error).__name__}: {error}"
-            self.has_store_failed |= isinstance(error, StoreFull | StoreFailed | StoreUnavailable)
+def require_own_store(member: ClusterMember, report: KeepResponse) -> KeepResponse:
+    """Return the report. Raises PeerProtocolError if it is from another store than the member has published."""
+    if member.store not in ("", report.store_id):
+        raise PeerProtocolError("it has another store than it has published")
+    return report
 
 
 async def request_copies(
     cluster: ClusterClient, member: ClusterMember, request: KeepRequest
 ) -> KeepResponse | UnreachableMember:
-    """Send a request to a member, which may be this one. A reply from another store than its own counts as none."""
+    """Send a request that is not streamed to a member, which may be this one."""
     try:
         (reply,) = await cluster.call_each([member.name], keep, request)
-    except (StoreError, StateRejected, sqlite.Error) as error:  # This member's own store or state has failed.
+        return require_own_store(member, reply) if isinstance(reply, KeepResponse) else reply
+    except (PeerError, StateRejected, sqlite.Error) as error:  # The last two are failures of this member's own state.
         return UnreachableMember(member.name, member.region, str(error))
-
-    if isinstance(reply, KeepResponse) and member.store not in ("", reply.store_id):
-        return UnreachableMember(member.name, member.region, "it has another store than it has published")
-    return reply
-
-
-async def read_contents(this_member: ThisMember, digests: Iterable[Digest]) -> dict[str, bytes]:
-    """Return the value of `KeepRequest.contents` for small blobs. Those that this member cannot read are left out."""
-    contents = {}
-    for digest in digests:
-        with suppress(StoreError), closing(await this_member.store.open(digest)) as reader:
-            contents[str(digest)] = await reader.read(0, reader.size_bytes)
-    return contents
 
 
 def blob_sizes(blobs: Sequence[Blob]) -> tuple[tuple[str, int], ...]:

@@ -11,7 +11,7 @@ import math
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
 from concurrent.futures import Executor
-from contextlib import closing, nullcontext, suppress
+from contextlib import closing, nullcontext
 from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
@@ -23,7 +23,6 @@ import msgspec
 from consensus.errors import LogUnavailable
 from consensus.model.names import Digest, StoreId
 from consensus.model.policy import ReplicationPolicy
-from consensus.model.projects import project_of
 from consensus.model.shares import is_limited
 from consensus.proposer import current_actor
 from consensus.state.read.gc_queries import unlinked_and_unknown_blobs
@@ -50,21 +49,18 @@ from node.schemas.replication import (
 )
 from node.schemas.scrub import read_scrub_report, scrub_file
 from node.storage.base import NodeStore
-from replication.fetch.fetcher import MAX_PREFETCH_QUEUE, MAX_TRANSFERS
-from replication.fetch.sources import BlobRequest, Priority
-from replication.peers.directory import DISTANT_SECONDS
+from replication.copies.receiving import CopyProgress
+from replication.fetch.fetcher import MAX_PREFETCH_QUEUE
+from replication.fetch.sources import BlobRequest
 from replication.peers.messages import RemoteUpload, TransferCause, TransferReason
 from replication.placement.backlog import PlannedFetch
 from replication.placement.scan import PolicyScan, is_denied
 from replication.reports import PullStatsReport, ReplicatorReport
-from replication.stores import BlobNotFound, StoreError, UploadStore
+from replication.stores import BlobNotFound
 
 REQUESTED_FETCH = TransferReason(TransferCause.WARMING)
-MAX_COPY_REPOSITORIES = 64  # A copy belongs to a project if that many of the blob's repositories all do.
 MAX_CONCURRENT_CONFIRMS = 4
 CONFIRMS_PER_JOB = 16  # Passing a job to a thread costs more than looking for a missing file.
-MAX_GATEWAY_FETCHES = 4  # The fetches with the priority of a pull that other members' pushes have in this gateway.
-MAX_NODE_FETCHES = MAX_TRANSFERS // 3  # Across all gateways. This leaves half of a project's part for client pulls.
 ROUND_TRIP_SECONDS = 10.0  # How long the replicator's measurements are used.
 PLAN_SECONDS = 15.0
 PLAN_BATCH_SIZE = 256  # The number of manifests scanned per batch.
@@ -87,11 +83,14 @@ class ReplicatorApi(Protocol):
     async def prefetch(self, requests: Sequence[BlobRequest]) -> bool:
         """Queue blobs for fetching at low priority, and return whether that succeeded. This never raises."""
 
-    async def fetch(self, request: BlobRequest) -> None:
-        """Return when a blob is durable in the store. Raises TransferError or StoreError."""
+    def fetch_copies(self, requests: list[BlobRequest]) -> AsyncGenerator[CopyProgress]:
+        """Run `replication.copies.receiving.fetch_copies`. Raises ReplicatorUnavailable."""
 
-    async def prefetch_upload(self, upload: RemoteUpload, blob: BlobRequest | None) -> int | None:
-        """Follow another member's upload until it is committed as `blob`. Return the bytes so far, or else None."""
+    def follow_upload(self, upload: RemoteUpload) -> AsyncGenerator[int]:
+        """Follow another member's upload, and yield the bytes that have arrived. Raises ReplicatorUnavailable."""
+
+    async def adopt_upload(self, upload: RemoteUpload, blob: BlobRequest) -> None:
+        """Stop following an upload, so that a fetch of its blob can continue from its data. This never raises."""
 
     async def pull_stats(self, repository: str) -> list[PullStatsReport]:
         """Return the local pull statistics for a repository's images. This never raises."""
@@ -124,13 +123,9 @@ class MetadataApi(Protocol):
 
 
 class ThisMember:
-    """This member of the cluster. Without a replicator and a metadata client, it is a standalone node.
+    """This member of the cluster. Without a replicator and a metadata client, it is a standalone node."""
 
-    `gateways` is the number of the node's gateways, which share the limit on fetches for pushes. `store_content` needs
-    `uploads`.
-    """
-
-    def __init__(  # noqa: PLR0913
+    def __init__(
         self,
         member: str,
         region: str,
@@ -139,8 +134,6 @@ class ThisMember:
         blobs: NodeStore,
         replicator: ReplicatorApi | None,
         metadata: MetadataApi | None = None,
-        gateways: int = 1,
-        uploads: UploadStore | None = None,
     ) -> None:
         self._readers = ReaderPool(state)
         self._read_turns = defaultdict[Executor | None, FairQueue](lambda: FairQueue(MAX_REQUEST_READS, share_limit=1))
@@ -152,10 +145,8 @@ class ThisMember:
         self.listing = StoreListing(blobs)
         self.state_dir = state
         self._blobs = blobs
-        self._uploads = uploads
-        self._replicator = replicator
+        self.replicator = replicator
         self._metadata = metadata
-        self._fetch_slots = asyncio.Semaphore(max(1, min(MAX_GATEWAY_FETCHES, MAX_NODE_FETCHES // gateways)))
         self._round_trips: dict[str, float] = {}
         self._round_trips_expire_at = -math.inf
 
@@ -173,7 +164,7 @@ class ThisMember:
             reason=STANDALONE_REASON,
             scrub=await asyncio.to_thread(read_scrub_report, scrub_file(self.state_dir)),
         )
-        if self._replicator is None:
+        if self.replicator is None:
             return status
         report = await self._report()
         if report is None:
@@ -241,7 +232,7 @@ class ThisMember:
         offset = int(entropy.fraction() * len(allowed))
         chosen = [*allowed[offset:], *allowed[:offset]][:MAX_PREFETCH_QUEUE]
         requests = [replace(request, reason=reason) for request in chosen]
-        accepted = self._replicator is not None and await self._replicator.prefetch(requests)
+        accepted = self.replicator is not None and await self.replicator.prefetch(requests)
         return FetchBlobsResponse(
             member=self.member,
             region=self.region,
@@ -275,54 +266,9 @@ class ThisMember:
 
         await run_all(worker() for _ in batches[:MAX_CONCURRENT_CONFIRMS])
 
-    async def store_content(self, digest: Digest, content: bytes) -> None:
-        """Verify a small blob that another member has sent, and store it durably. Raises StoreError."""
-        assert self._uploads
-        upload = await self._uploads.begin(digest.algorithm)
-        try:
-            await upload.write(content)
-            await upload.commit(digest, lambda _: True)  # The caller records the copy.
-        finally:
-            with suppress(StoreError):
-                await upload.abort()
-
-    async def queue_copies(self, requests: Sequence[BlobRequest]) -> None:
-        """Queue blobs behind those that the policy requires, and under the same bandwidth limits."""
-
-        def as_copy(txn: ReadTxn, request: BlobRequest) -> BlobRequest:
-            reason = request.reason
-            repositories = txn.repositories_with(request.digest, MAX_COPY_REPOSITORIES)
-            if not reason.repository and len(set(map(project_of, repositories))) == 1:
-                reason = TransferReason(reason.cause, repositories[0])
-            return replace(request, priority=Priority.POLICY, reason=reason)
-
-        if self._replicator:
-            await self._replicator.prefetch(
-                await self.read_local(lambda txn: [as_copy(txn, request) for request in requests])
-            )
-
-    async def prefetch(self, requests: Sequence[BlobRequest]) -> None:
-        """Start to fetch blobs, behind those that clients wait for."""
-        if self._replicator and requests:
-            await self._replicator.prefetch(requests)
-
-    async def fetch_on_demand(self, request: BlobRequest) -> None:
-        """Fetch a blob with the priority of a pull, and return when it is durable.
-
-        Raises:
-            TransferError, StoreError: the blob could not be fetched or stored.
-        """
-        assert self._replicator
-        async with self._fetch_slots:
-            await self._replicator.fetch(request)
-
-    async def follow_upload(self, upload: RemoteUpload, blob: BlobRequest | None) -> int | None:
-        """Call `ReplicatorApi.prefetch_upload`."""
-        return await self._replicator.prefetch_upload(upload, blob) if self._replicator else None
-
     async def pull_stats(self, repository: str) -> MemberPullStats:
         """Return the local pull statistics for a repository. They exist only if the policy prefetches it."""
-        result = await self._replicator.pull_stats(repository) if self._replicator else []
+        result = await self.replicator.pull_stats(repository) if self.replicator else []
         return MemberPullStats(member=self.member, region=self.region, pull_stats=tuple(result))
 
     async def plan(self, policy: ReplicationPolicy) -> MemberPlan:
@@ -400,10 +346,6 @@ class ThisMember:
                 self._round_trips_expire_at = now + ROUND_TRIP_SECONDS / 10
         return self._round_trips
 
-    def is_near(self, member: str) -> bool:
-        """Return whether a member was near at the last call of `round_trips`."""
-        return self._round_trips.get(member, math.inf) < DISTANT_SECONDS
-
     async def lookup_blobs(
         self, digests: Sequence[Digest], other_regions: Collection[str] = ()
     ) -> dict[Digest, BlobRecord]:
@@ -478,7 +420,7 @@ class ThisMember:
                 deadline = clock.monotonic() + FETCH_STALL_SECONDS
 
             reply = await self.request_fetch(missing, TransferReason(TransferCause.INTERNAL_READ, repository))
-            if clock.monotonic() > deadline or reply.unknown or reply.denied or not self._replicator:
+            if clock.monotonic() > deadline or reply.unknown or reply.denied or not self.replicator:
                 raise BlobNotFound(f"blob {missing[0]} could not be fetched to member {self.member}")
             await asyncio.sleep(FETCH_POLL_SECONDS)
 
@@ -515,7 +457,7 @@ class ThisMember:
             self._close_readers = loop.call_later(READER_IDLE_SECONDS, self._readers.close_idle)
 
     async def _report(self) -> ReplicatorReport | None:
-        return await self._replicator.report() if self._replicator else None
+        return await self.replicator.report() if self.replicator else None
 
     def _allowed_requests(self, records: Mapping[Digest, BlobRecord]) -> list[BlobRequest]:
         """Return fetch requests for the blobs that residency rules allow in this region."""

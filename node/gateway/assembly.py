@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from consensus.errors import StateRejected
 from consensus.model.drills import is_for_drills
+from consensus.model.names import Digest
 from consensus.proposer import Proposer
 from consensus.state.read.view import StateReader
+from consensus.system import sqlite
 from node.access import UNAUTHENTICATED, UNRESTRICTED, NoAuthentication
 from node.api.health import HealthProbe
 from node.api.node_health import Health
@@ -159,7 +162,14 @@ def _create_verifier(inputs: GatewayInputs, stack: AsyncExitStack) -> PullVerifi
     launch = inputs.launch
     table = CopyTable(Path(launch.runtime, CHECKED_COPIES_FILE), launch.incarnation)
     stack.callback(table.close)
-    verifier = PullVerifier(inputs.blobs, table, scrub_file(launch.config.data / "state"))
+
+    def parts_of(digest: Digest) -> bytes:
+        with suppress(StateRejected, sqlite.Error):
+            if facts := inputs.state.read_blocking(lambda txn: txn.blob_metadata(digest)):
+                return facts.parts
+        return b""
+
+    verifier = PullVerifier(inputs.blobs, table, scrub_file(launch.config.data / "state"), parts_of)
     stack.push_async_callback(verifier.close)
     return verifier
 

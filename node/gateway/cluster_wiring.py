@@ -6,6 +6,7 @@ import asyncio
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
 from node.api.oci.upload_proxy import UploadProxy
 from node.api.peer.app import IdentityResponse
@@ -14,21 +15,23 @@ from node.cluster.inventory_db import advertised_locations, inventory_file
 from node.cluster.membership import MemberView, open_member_view
 from node.cluster.peer_client import create_peer_client
 from node.cluster.this_member import ThisMember
+from node.gateway.rc3_members import UpgradingMemberClient
 from node.metadata.rpc import MetadataClient
-from node.registry.durability.followers import UploadFollowers
 from node.registry.durability.gate import DurabilityGate
-from node.registry.durability.targets import PushTargets
+from node.registry.integrity.table import CopyTable
+from node.registry.policy import push_wait
 from node.registry.remote.blobs import RemoteBlobs
 from node.registry.remote.reachability import StoreReachability
 from node.registry.service import RemoteRegions
 from node.replicator.rpc import ReplicatorClient
 from node.runtime.identity import NodeIdentity
-from node.runtime.launch import ProcessSpec
+from node.runtime.launch import CHECKED_COPIES_FILE, ProcessSpec
 from node.storage.base import NodeStore
 from node.storage.downloads import DOWNLOADS_DIRECTORY, FilesystemDownloads
-from node.storage.factory import open_uploads
 from node.storage.upload_tail import UploadTails
 from node.telemetry import metrics
+from replication.copies.targets import Targets
+from replication.copies.uploads import UploadCopier
 from replication.fetch.passthrough import PassthroughManager
 from replication.peers.client import PeerClient
 
@@ -46,6 +49,7 @@ class ClusterServices:
     cluster: ClusterClient
     members: MemberView
     upload_tails: UploadTails
+    downloads: FilesystemDownloads
 
 
 async def connect(
@@ -80,26 +84,27 @@ async def connect(
         blobs=blobs,
         replicator=replicator,
         metadata=metadata,
-        gateways=config.node.gateway_count,
-        uploads=await asyncio.to_thread(open_uploads, launch, blobs),
     )
     cluster = ClusterClient(this_member, members, peers)
 
-    targets = PushTargets(cluster)
+    marks = CopyTable(Path(launch.runtime, CHECKED_COPIES_FILE), launch.incarnation)
+    stack.callback(marks.close)
+    targets = Targets(UpgradingMemberClient(cluster, peers), marks)
     stack.push_async_callback(targets.close)
-    followers = UploadFollowers(cluster, targets)
-    stack.push_async_callback(followers.close)
+    copier = UploadCopier(targets, lambda name: this_member.read_blocking(lambda txn: push_wait(txn, name)))
+    stack.push_async_callback(copier.close)
 
     return ClusterServices(
         peer_identity=peer_identity,
         remote_blobs=remote_blobs,
-        remote=RemoteRegions(remote_blobs, DurabilityGate(cluster, targets), followers),
+        remote=RemoteRegions(remote_blobs, DurabilityGate(this_member, targets, copier), copier),
         upload_proxy=UploadProxy(peers, identity.node_id),
         replicator=replicator,
         this_member=this_member,
         cluster=cluster,
         members=members,
         upload_tails=UploadTails(config.data / "uploads", blobs),
+        downloads=downloads,
     )
 
 

@@ -11,24 +11,25 @@ from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from node.api.peer.app import create_peer_app
+from node.api.peer.copies import copy_routes
 from node.api.peer.routes import peer_routes
 from node.api.peer.salvage import with_salvage
 from node.api.peer.uploads import upload_tail_route
 from node.cluster.calls import MEMBER_CALLS
 from node.cluster.inventory_db import inventory_file
-from node.cluster.keeping import keep
+from node.cluster.keeping import SENT_BATCH_PATH, keep
 from node.cluster.membership import MemberView
 from node.config.schema import Config, LimitsConfig
 from node.features.loaded import PEER_CALLS
 from node.gateway.assembly import Gateway, only_hook
 from node.gateway.cluster_wiring import ClusterServices
+from node.gateway.rc3_members import upload_mirrors, with_open_ranges
 from node.health.checks import Check
 from node.health.table import HealthTable
 from node.http.request import Observer
 from node.http.server import HttpServer
 from node.management.services import Services
 from node.pki.peer_tls import PeerVerifier, server_context
-from node.registry.durability.followers import upload_mirrors
 from node.registry.intents.holder import INTENT_CALLS
 from node.resources.keys import KEY_CALLS, KeyFiles
 from node.runtime.service import unless_stopped
@@ -37,7 +38,7 @@ from replication.peers.messages import RECIPIENT_HEADER, WRONG_RECIPIENT
 
 MAX_CONNECTIONS = 4096
 
-COPY_CALLS = (keep, upload_mirrors)
+COPY_PATHS = (keep.path, SENT_BATCH_PATH, upload_mirrors.path)
 
 
 async def serve_peer_api(
@@ -52,7 +53,8 @@ async def serve_peer_api(
     config = launch.config
     services = gateway.services
     routes = {
-        **peer_routes((*MEMBER_CALLS, *COPY_CALLS, *PEER_CALLS), services),
+        **peer_routes((*MEMBER_CALLS, upload_mirrors, *PEER_CALLS), services),
+        **copy_routes(cluster.this_member, cluster.downloads),
         # These packages are below `Services`, so their handlers cannot refer to it.
         **peer_routes(KEY_CALLS, KeyFiles(config)),
         **peer_routes(INTENT_CALLS, services.registry.intents.holder),
@@ -74,7 +76,7 @@ async def serve_peer_api(
         observe=observe,
     )
 
-    app = with_salvage(peer_app, salvage_app or peer_app)
+    app = with_salvage(with_open_ranges(peer_app), salvage_app or peer_app)
     app = _with_store_check(app, services, gateway.inputs.health.table)
     for hook in gateway.hooks:
         if hook.peer_middleware:
@@ -122,12 +124,11 @@ def _with_store_check(app: ASGIApp, services: Services, health: HealthTable) -> 
 
     A store that fails its check takes no copies, so that a durable push turns to another region at once.
     """
-    copy_paths = {call.path for call in COPY_CALLS}
     exempt_paths = {call.path for call in PEER_CALLS if not call.needs_store}
 
     async def check(scope: Scope, receive: Receive, send: Send) -> None:
         refusal = services.store_refusal()
-        if not refusal and scope["path"] in copy_paths and health.has_reported_fault(Check.STORE):
+        if not refusal and scope["path"] in COPY_PATHS and health.has_reported_fault(Check.STORE):
             refusal = "the blob store of this member is failing"
         if refusal and scope["path"] not in exempt_paths:
             await PlainTextResponse(refusal, 503)(scope, receive, send)

@@ -2,33 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Protocol
-
 from consensus.model.names import RepositoryName
-from node.load.backlog import Backlog
+from consensus.system.backlog import Backlog
+from replication.copies.uploads import UploadCopier
 
 _WRITES = "(writes)"  # The name of a backlog. No member has this name.
-
-
-class CopyTargets(Protocol):
-    """The component that chooses the members for second copies."""
-
-    @property
-    def recent_targets(self) -> Mapping[RepositoryName, list[str]]:
-        """The recent results of `targets_for`."""
-
-    async def targets_for(self, repository: RepositoryName) -> list[str]:
-        """Return the members that will follow an upload."""
-
-    def full_targets(self) -> list[str]:
-        """Return the members whose backlog of copies is full."""
 
 
 class UploadBacklogs:
     """One gateway's backlogs, by name. `targets` is None on a standalone node."""
 
-    def __init__(self, targets: CopyTargets | None) -> None:
+    def __init__(self, targets: UploadCopier | None) -> None:
         self.writes = Backlog()
         self._targets = targets
 

@@ -35,6 +35,7 @@ from consensus.state.commands.intents import PendingBlob
 from consensus.state.commands.manifests import ABSENT, PutCopiedManifest, PutManifest, StoredCopies
 from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock
+from consensus.system.backlog import Backlog
 from consensus.system.fair_queue import FairQueue
 from consensus.system.hold import turn_within_hold
 from consensus.system.tasks import task_group
@@ -50,7 +51,6 @@ from node.errors import (
     TagConflict,
     WriteQuorumNotMet,
 )
-from node.load.backlog import Backlog
 from node.metadata.consistency import Consistency
 from node.metadata.outcomes import error_for_result, propose_or_raise
 from node.registry.checks import ContentChecks
@@ -59,10 +59,11 @@ from node.registry.images.manifests import inspect_manifest
 from node.registry.images.queries import ManifestRow
 from node.registry.intents.lookup import AskedMember, IntentLookup, holders_of
 from node.registry.overwrites import changes_media_type, drops_signatures, is_signature_tag
-from node.registry.policy import PushWait, push_wait
+from node.registry.policy import push_wait
 from node.registry.purposes import CONTINUATION, Exemption
 from node.registry.reachable import ReachableBlobs, required_blobs
 from node.registry.rules import Addition
+from replication.copies.messages import PushWait
 
 _INLINE_BYTES = 64 * 1024  # Up to this size, parsing on the event loop is faster than handing off to a thread.
 _MAX_ATTEMPTS = 5  # For a tag that other clients keep moving, and for staged parts that other pushes evict.

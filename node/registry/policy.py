@@ -2,35 +2,15 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from consensus.model.names import RepositoryName
-from consensus.model.residency import DeniedRegions
 from consensus.state.read.view import ReadTxn
 from node.cluster.members import members
 from node.cluster.settings import current_settings
+from replication.copies.messages import PushWait
 from replication.placement.planner import SAFE_COPIES
 from replication.placement.rules import cluster_durability_of, denied_regions, durability_of, waits_by_default
 
 DEFAULT_WAIT_SECONDS = 15  # Docker and containerd give up after about 30 s without a response.
-MAX_SENT_BYTES = 32 * 1024  # A blob up to this size travels within the request for its manifest's copies.
-
-
-class PushWait(NamedTuple):
-    """The copies that a push waits for. If it changes during the wait, the push waits again.
-
-    Attributes:
-        is_required: Whether a rule has `wait_on_push`. The copies must then be in distinct regions, and the push is
-            refused without them. Otherwise it returns with a warning.
-        is_project_rule: Whether that rule belongs to a project.
-        denied: The regions that may not store the copies.
-    """
-
-    copies: int
-    deadline_seconds: int
-    is_required: bool
-    is_project_rule: bool
-    denied: DeniedRegions
 
 
 def push_wait(txn: ReadTxn, repository: RepositoryName) -> PushWait | None:

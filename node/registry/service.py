@@ -8,11 +8,9 @@ authorize the request (`node.registry.checks`).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Protocol
 
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.proposer import Proposer, current_actor
@@ -52,7 +50,7 @@ from node.metadata.watch import StateWatch
 from node.registry import queries
 from node.registry.admission import AdmissionCheck
 from node.registry.artifacts import ArtifactWriter
-from node.registry.backlogs import CopyTargets, UploadBacklogs
+from node.registry.backlogs import UploadBacklogs
 from node.registry.blob_access import BlobAccess, RemoteBlobSource
 from node.registry.checks import ContentChecks, reader_of
 from node.registry.conditions import ANYTHING, UNCONDITIONAL, Condition
@@ -63,13 +61,13 @@ from node.registry.intents.parts import create_intents
 from node.registry.manifest_cache import ManifestCache
 from node.registry.manifest_push import CopyWaiter, ManifestPush, ManifestPusher, ManifestPushResult
 from node.registry.mounts import BlobMounts
-from node.registry.policy import PushWait, push_wait
 from node.registry.reachable import ReachableBlobs
 from node.registry.rules import check_tags_deletable
 from node.registry.unrestricted import UnrestrictedRepositories
 from node.registry.upload_ids import UploadIds
 from node.registry.uploads import UploadLimits, UploadListener, UploadService
 from node.registry.upstreams import NO_UPSTREAMS, UpstreamAccess
+from replication.copies.uploads import UploadCopier
 from replication.fetch.sources import BlobRequest
 from replication.peers.messages import TransferCause, TransferReason
 from replication.placement.rules import denied_regions
@@ -85,16 +83,6 @@ _CONCURRENT_CHECKS = 32
 _MAX_SIBLING_LAYERS = 64  # Blobs of the same image that are prefetched when one of them is pulled.
 
 
-class UploadFollowing(CopyTargets, Protocol):
-    """The component that has other stores follow uploads while they are in progress."""
-
-    def listener_for(self, repository: RepositoryName, signed_id: str, wait: PushWait) -> UploadListener | None:
-        """Return the listener of an upload whose push will wait for copies, or None if it is not followed."""
-
-    def batch_while(self, has_waiting_uploads: Callable[[str], bool]) -> None:
-        """Leave the small blobs of a repository to its manifest while the function returns true for it."""
-
-
 @dataclass(frozen=True, slots=True)
 class UnrecordedBlob:
     """A blob that this member has acknowledged under a write intent, and that the log may not have yet."""
@@ -108,7 +96,7 @@ class RemoteRegions:
 
     blobs: RemoteBlobSource
     durability: CopyWaiter
-    followers: UploadFollowing
+    upload_copier: UploadCopier
 
 
 class Registry:
@@ -148,10 +136,8 @@ class Registry:
         self._consistency = consistency or StandaloneConsistency(views)
         self._proposer = proposer
         self._long_checks = FairQueue(1)
-        self.backlogs = UploadBacklogs(remote.followers if remote else None)
+        self.backlogs = UploadBacklogs(remote.upload_copier if remote else None)
         self.upload_queue = GatewayQueue(self.backlogs.full, config.limits)
-        if remote:
-            remote.followers.batch_while(self.upload_queue.is_busy)
         self._blobs = blobs
         self._remote_blobs = remote.blobs if remote else None
         self._remote = remote
@@ -181,7 +167,7 @@ class Registry:
             durability=remote.durability if remote else None,
             reachable=reachable,
             writes=self.backlogs.writes,
-            recorder=CopyRecorder(proposer, self.upload_queue.is_busy),
+            recorder=CopyRecorder(proposer),
         )
         self.ensure_copies = self._pushes.ensure_copies
         self.find_unreachable = reachable.find_unreachable
@@ -500,11 +486,8 @@ class Registry:
         fresh_until = self.upstreams.fresh_until(txn, repository, reference)
         return min((time_ms for time_ms in (admitted_until, fresh_until) if time_ms is not None), default=None)
 
-    def _upload_listener(self, repository: RepositoryName, signed_id: str) -> UploadListener | None:
-        if self._remote is None:
-            return None
-        wait = self._views.read_blocking(lambda txn: push_wait(txn, repository))
-        return self._remote.followers.listener_for(repository, signed_id, wait) if wait else None
+    def _upload_listener(self, repository: RepositoryName, signed_id: str, size_bytes: int) -> UploadListener | None:
+        return self._remote.upload_copier.listener_for(repository, signed_id, size_bytes) if self._remote else None
 
     def _content(self, txn: ReadTxn, repository: RepositoryName, digest: Digest) -> bytes:
         content = self._manifest_cache.get(digest)

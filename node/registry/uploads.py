@@ -17,6 +17,7 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.model.parts import MIN_MULTIPART_BYTES
 from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from consensus.system import clock
+from consensus.system.backlog import Backlog
 from consensus.system.backoff import Backoff
 from consensus.system.hold import remaining_hold
 from node.errors import (
@@ -28,10 +29,8 @@ from node.errors import (
     UploadProgress,
     UploadUnknown,
 )
-from node.load.backlog import Backlog
 from node.registry.checks import ContentChecks
 from node.registry.intents.writer import IntentWriter
-from node.registry.policy import MAX_SENT_BYTES
 from node.registry.purposes import CONTINUATION, Requester
 from node.registry.rules import Addition, ArrivingBlob
 from node.registry.upload_ids import UploadIds, opener_of, split_offset
@@ -109,7 +108,7 @@ class UploadService:
         limits: UploadLimits,
         checks: ContentChecks,
         writes: Backlog,
-        listener_for: Callable[[RepositoryName, str], UploadListener | None] = lambda repository, signed_id: None,
+        listener_for: Callable[[RepositoryName, str, int], UploadListener | None] = lambda *_: None,
         check_accepting: Callable[[], None] = lambda: None,
         check_store: Callable[[], None] = lambda: None,
     ) -> None:
@@ -478,7 +477,7 @@ class UploadService:
                     kept_open_at = clock.monotonic()
                 if not is_announced and upload.offset >= MIN_MULTIPART_BYTES:  # Smaller blobs are quick to copy later.
                     is_announced = True
-                    listener = self._listener(repository, upload)
+                    listener = self._listener(repository, upload, upload.offset)
                 if listener:
                     await listener.on_growing(upload.offset)
         if span and body.size_bytes != span.length:
@@ -524,8 +523,7 @@ class UploadService:
             with self._writes.item():
                 fact = await upload.commit(digest, pending.write if pending else None)
             # Without an intent, the copy can be made while the upload waits for the log.
-            is_left_to_manifest = intent is not None and fact.size_bytes <= MAX_SENT_BYTES
-            listener = None if until_recorded or is_left_to_manifest else self._listener(repository, upload)
+            listener = None if until_recorded else self._listener(repository, upload, fact.size_bytes)
             if listener:
                 listener.on_committed(fact)
             command = RecordBlobs(repository, self._blobs.store_id, (fact,))
@@ -544,8 +542,8 @@ class UploadService:
         if listener:
             await listener.before_response()
 
-    def _listener(self, repository: RepositoryName, upload: Upload) -> UploadListener | None:
-        return self._listener_for(repository, self._upload_ids.sign(upload.upload_id, repository))
+    def _listener(self, repository: RepositoryName, upload: Upload, size_bytes: int) -> UploadListener | None:
+        return self._listener_for(repository, self._upload_ids.sign(upload.upload_id, repository), size_bytes)
 
     def _progress(self, repository: RepositoryName, upload: Upload) -> UploadProgress:
         signed_id = self._upload_ids.sign(upload.upload_id, repository)

@@ -49,7 +49,7 @@ from node.runtime.identity import IdentityError, NodeIdentity
 from node.runtime.launch import NICENESS, ProcessSpec
 from node.runtime.service import background, unless_stopped
 from node.storage.base import NodeStore
-from node.storage.downloads import DOWNLOADS_DIRECTORY, UPLOAD_PREFETCH_DIRECTORY, FilesystemDownloads
+from node.storage.downloads import DOWNLOADS_DIRECTORY, FOLLOWED_UPLOADS_DIRECTORY, FilesystemDownloads
 from node.storage.factory import open_store, wait_until_initialized
 from node.storage.filesystem import FilesystemStore
 from node.storage.uploads import FilesystemUploads
@@ -57,7 +57,7 @@ from node.telemetry import metrics
 from node.telemetry.heartbeat import start_heartbeat
 from node.telemetry.logs import configure_logging
 from node.telemetry.tracing import export_spans
-from replication.durability.upload_prefetch import ThrottledUploads, UploadPrefetcher
+from replication.copies.follower import UploadFollower
 from replication.fetch.delta import DeltaContext
 from replication.fetch.fetcher import Fetcher
 from replication.fetch.outcomes import TransferRecord
@@ -102,7 +102,7 @@ async def run_replicator(
             run_gossip(spec, blobs, peers, on_failure, listing=listing, watch=watch)
         )
         cache_index = CombinedCacheIndex(blobs.store_id, locations, gossip)
-        limiter = BandwidthLimiter(region, peers.region_of)
+        limiter = BandwidthLimiter(region, peers.region_of, peers.link_of)
         prefetcher = await asyncio.to_thread(Prefetcher, region, config.data / "pull-model", blobs)
         stack.push_async_callback(prefetcher.save)
         placement = PlacementController(
@@ -129,11 +129,11 @@ async def run_replicator(
             incoming=incoming,
         )
         await stack.enter_async_context(fetcher)
-        upload_prefetcher = _create_upload_prefetcher(peers, limiter, uploads, blobs, fetcher)
-        stack.push_async_callback(upload_prefetcher.close)
+        follower = UploadFollower(peers, limiter, uploads, blobs, fetcher.delay_until)
+        stack.push_async_callback(follower.close)
         planning = placement.run(fetcher.start_background, watch)
         repairs = _repair_and_evict(state_dir, watch, fetcher, repairer, evictor)
-        for work in (peers.keep_warm(), _maintenance_loop(fetcher, downloads, upload_prefetcher), planning, repairs):
+        for work in (peers.keep_warm(), _maintenance_loop(fetcher, downloads, follower), planning, repairs):
             await stack.enter_async_context(background(work, on_failure))
         server = serve_replicator(
             fetcher,
@@ -141,7 +141,7 @@ async def run_replicator(
             directory=peers.directory,
             extend_report=partial(_extend_report, peers, placement, repairer),
             read_tracker=_ReadTracker(prefetcher, evictor, incoming),
-            upload_prefetcher=upload_prefetcher,
+            follower=follower,
             until_inventory_changed=gossip.until_changed,
         )
         await stack.enter_async_context(server)
@@ -175,16 +175,16 @@ async def _repair_and_evict(
 def _open_staging(
     spec: ProcessSpec, blobs: NodeStore, locations: BlobLocations
 ) -> tuple[FilesystemUploads, FilesystemDownloads]:
-    """Open the directories for prefetched uploads and for partial downloads. Blocks."""
+    """Open the directories for followed uploads and for partial downloads. Blocks."""
     config = spec.config
-    prefetches_dir = spec.config.data / UPLOAD_PREFETCH_DIRECTORY
-    uploads = FilesystemUploads.open(prefetches_dir, blobs, incarnation=spec.incarnation)
+    followed_dir = spec.config.data / FOLLOWED_UPLOADS_DIRECTORY
+    uploads = FilesystemUploads.open(followed_dir, blobs, incarnation=spec.incarnation)
     push_room_bytes = SpaceLimit.CACHING.bytes_for(config) - SpaceLimit.UPLOADS.bytes_for(config)
     downloads = FilesystemDownloads.open(
         config.data / DOWNLOADS_DIRECTORY,
         blobs,
         incarnation=spec.incarnation,
-        uploads=prefetches_dir,
+        uploads=followed_dir,
         check_allowed=partial(check_residency, config.node.region, locations),
         push_room_bytes=push_room_bytes if blobs.stores_locally else 0,
     )
@@ -220,15 +220,6 @@ def _create_fetcher(  # noqa: PLR0913
         is_wanted=is_wanted,
         delta=delta,
     )
-
-
-def _create_upload_prefetcher(
-    peers: PeerClient, limiter: BandwidthLimiter, uploads: FilesystemUploads, blobs: NodeStore, fetcher: Fetcher
-) -> UploadPrefetcher:
-    """Return a prefetcher that uses only spare capacity, except for uploads that clients are reading."""
-    source = ThrottledUploads(peers, limiter, peers.rtt_seconds)
-    reader_source = ThrottledUploads(peers, limiter, peers.rtt_seconds, has_readers=True)
-    return UploadPrefetcher(source, uploads, blobs, fetcher, reader_source=reader_source)
 
 
 def _create_evictor(
@@ -288,8 +279,8 @@ class _ReadTracker:
             await self._evictor.record_reads([digest for _, digest in blobs])
 
 
-async def _maintenance_loop(fetcher: Fetcher, downloads: DownloadStore, upload_prefetcher: UploadPrefetcher) -> None:
-    """Start queued transfers, update metrics, and remove expired downloads and prefetches, until cancelled."""
+async def _maintenance_loop(fetcher: Fetcher, downloads: DownloadStore, follower: UploadFollower) -> None:
+    """Start queued transfers, update metrics, and remove expired downloads and uploads, until cancelled."""
     cleaned_at = float("-inf")
     misses = 0
     while True:
@@ -304,7 +295,7 @@ async def _maintenance_loop(fetcher: Fetcher, downloads: DownloadStore, upload_p
             cleaned_at = clock.monotonic()
             try:
                 removed = await downloads.remove_expired(IDLE_SECONDS)
-                removed += await upload_prefetcher.remove_expired()
+                removed += await follower.remove_expired()
                 if removed:
                     log.info("downloads_expired", extra={"downloads": removed})
             except StoreError as error:

@@ -11,13 +11,11 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import astuple, dataclass
 from pathlib import Path
-from typing import Protocol
-
-import msgspec
+from typing import NamedTuple, Protocol
 
 from consensus.errors import InvalidCommand
 from consensus.model.names import Digest, StoreId
@@ -27,12 +25,14 @@ from consensus.system.tasks import first_result
 from node.metadata.rpc import STATUS_TIMEOUT_SECONDS
 from node.replicator.silence import SilenceTimer
 from node.runtime.ipc import IpcClient
-from node.runtime.ipc_calls import CallRequest, ipc_call, ipc_stream, serve_calls
+from node.runtime.ipc_calls import CallRequest, StreamRequest, ipc_call, ipc_stream, serve_calls
 from replication import stores
-from replication.durability.upload_prefetch import UploadPrefetcher
+from replication.copies import receiving
+from replication.copies.follower import UploadFollower
+from replication.copies.receiving import CopyProgress
 from replication.fetch import sources
 from replication.fetch.fetcher import Fetcher
-from replication.fetch.sources import BlobRequest, ReplicatorUnavailable, TransferError
+from replication.fetch.sources import BlobRequest, Priority, ReplicatorUnavailable, TransferError, message_batches
 from replication.peers.directory import PeerDirectory
 from replication.peers.messages import RemoteUpload
 from replication.reports import MemberReport, PullStatsReport, ReplicatorReport
@@ -41,8 +41,8 @@ CONNECT_TIMEOUT_SECONDS = 6.0  # Long enough for a crashed replicator to be rest
 SILENCE_SECONDS = 15.0  # After this silence, the subscriptions that the replicator has answered fail too.
 UNLIMITED_CACHE_SECONDS = 1.0  # How long not to ask for bandwidth after finding no limit or getting no response.
 UNRESPONSIVE_SECONDS = 3.5  # After this silence, the replicator is considered hung or dead.
+_NO_RESPONSE = "the replicator process is not responding; retry shortly"
 MAX_PREFETCH_BLOBS = 256  # Per call.
-MAX_PREFETCH_PARTS_BYTES = 256 * 1024  # Bytes of part digests per message.
 
 ExtendReport = Callable[[ReplicatorReport], ReplicatorReport]
 UntilChanged = Callable[[int], Awaitable[None]]  # Waits for a change to the inventory after a sequence number.
@@ -69,30 +69,15 @@ _FETCH_ERRORS = (
 )
 
 
-class RangeQueued(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """The blob waits for its turn until the next message."""
+class RangeProgress(NamedTuple):
+    """The state of a subscription. The range is readable up to the offset `limit`, in the download with this ID.
 
-
-class DownloadStarted(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """The data is in the download with this ID, and the range is readable up to the offset `limit`."""
+    The ID is "" while the blob waits for its turn, and if it was already stored.
+    """
 
     download_id: str
     limit: int
-
-
-class RangeReadable(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """The range is readable up to the offset `limit`, which is the same as before or higher."""
-
-    limit: int
-
-
-class RangeComplete(msgspec.Struct, frozen=True, tag=True, array_like=True):
-    """The whole range is verified. `download_id` is "" if the blob was already present."""
-
-    download_id: str
-
-
-RangeProgress = RangeQueued | DownloadStarted | RangeReadable | RangeComplete
+    is_complete: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,14 +107,14 @@ class _Service:
         fetcher: Fetcher,
         directory: PeerDirectory | None,
         extend_report: ExtendReport,
-        upload_prefetcher: UploadPrefetcher | None,
+        follower: UploadFollower | None,
         read_tracker: ReadTracker | None,
         *,
         until_changed: UntilChanged | None,
     ) -> None:
         self._until_changed = until_changed
         self._fetcher = fetcher
-        self._upload_prefetcher = upload_prefetcher
+        self._follower = follower
         self._directory = directory
         self._extend_report = extend_report
         self._read_tracker = read_tracker
@@ -139,17 +124,12 @@ class _Service:
         _check_parts(request)
         subscription = self._fetcher.subscribe(request, start, stop)
         transfer = subscription.transfer
-        id_sent = False
         try:
             if transfer.is_queued:
-                yield RangeQueued()
+                yield RangeProgress("", start)
             async for limit in subscription.updates():
-                if id_sent or transfer.download is None:
-                    yield RangeReadable(limit)
-                else:
-                    id_sent = True
-                    yield DownloadStarted(transfer.download.download_id, limit)
-            yield RangeComplete(transfer.download.download_id if transfer.download else "")
+                yield RangeProgress(transfer.download_id, limit)
+            yield RangeProgress(transfer.download_id, stop, is_complete=True)
         finally:
             subscription.unsubscribe()
 
@@ -174,22 +154,30 @@ class _Service:
         self._fetcher.prefetch(requests[:MAX_PREFETCH_BLOBS])
         return True
 
-    @ipc_call()
-    async def prefetch_upload(self, upload: RemoteUpload, blob: BlobRequest | None) -> int | None:
-        if self._upload_prefetcher is None:
-            return None
-        if blob is None:
-            is_prefetching = self._upload_prefetcher.start(upload)
-            return self._upload_prefetcher.received_bytes_of(upload) if is_prefetching else None
-        _check_parts(blob)
-        self._upload_prefetcher.finish(upload, blob)
-        return 0
+    @ipc_stream()
+    async def fetch_copies(self, requests: list[BlobRequest]) -> AsyncGenerator[CopyProgress]:
+        for request in requests:
+            _check_parts(request)
+        async with aclosing(receiving.fetch_copies(self._fetcher, requests)) as updates:
+            async for progress in updates:
+                yield progress
+
+    @ipc_stream()
+    async def follow_upload(self, upload: RemoteUpload) -> AsyncGenerator[int]:
+        if self._follower and (followed := self._follower.start(upload)):
+            async for received_bytes in followed.progress():
+                yield received_bytes
 
     @ipc_call()
-    async def locate_prefetched_upload(self, upload: RemoteUpload) -> str:
-        if self._upload_prefetcher and self._upload_prefetcher.start(upload, has_readers=True):
-            return self._upload_prefetcher.local_upload_id(upload)
-        return ""
+    async def adopt_upload(self, upload: RemoteUpload, blob: BlobRequest) -> bool:
+        if self._follower:
+            self._follower.finish(upload, blob)
+        return True
+
+    @ipc_call()
+    async def locate_followed_upload(self, upload: RemoteUpload) -> str:
+        followed = self._follower.start(upload, Priority.ON_DEMAND) if self._follower else None
+        return followed.upload_id if followed else ""
 
     @ipc_call()
     async def record_reads(self, reads: list[BlobRead]) -> bool:
@@ -222,21 +210,19 @@ async def serve_replicator(
     *,
     directory: PeerDirectory | None = None,
     extend_report: ExtendReport = lambda report: report,
-    upload_prefetcher: UploadPrefetcher | None = None,
+    follower: UploadFollower | None = None,
     read_tracker: ReadTracker | None = None,
     until_inventory_changed: UntilChanged | None = None,
 ) -> AsyncIterator[None]:
     """Serve the gateways' calls for the duration of the block.
 
     `directory` provides the other members for the report, and `extend_report` adds the fields that the fetcher does not
-    know. `upload_prefetcher` prefetches uploads, and `read_tracker` receives the client reads.
+    know. `follower` follows uploads, and `read_tracker` receives the client reads.
 
     Raises:
         OSError: the socket could not be bound.
     """
-    service = _Service(
-        fetcher, directory, extend_report, upload_prefetcher, read_tracker, until_changed=until_inventory_changed
-    )
+    service = _Service(fetcher, directory, extend_report, follower, read_tracker, until_changed=until_inventory_changed)
     async with serve_calls(service, socket):
         yield
 
@@ -254,45 +240,38 @@ class ReplicatorClient:
         self._unlimited_until: dict[StoreId, float] = {}
 
     async def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[RangeProgress]:
-        """Request a range of a blob, and yield its progress. The caller must stop at RangeComplete.
+        """Request a range of a blob, and yield its progress. The caller must stop when that is complete.
 
         Raises:
             TransferError, StoreError: the replicator could not fetch or store the blob.
             ReplicatorUnavailable: the replicator disconnected, or sent nothing to any caller for SILENCE_SECONDS.
                 Before the first message of this call, the limit is CONNECT_TIMEOUT_SECONDS.
         """
-        responses = _Service.subscribe.request(request, start, stop).send(self._ipc)
         seconds = CONNECT_TIMEOUT_SECONDS
         try:
-            while True:
-                async with self._silence.limit(seconds):
-                    progress = await anext(responses)
-                seconds = SILENCE_SECONDS
-                self._record_response()
-                yield progress
+            async with aclosing(self._stream(_Service.subscribe.request(request, start, stop))) as responses:
+                while True:
+                    async with self._silence.limit(seconds):
+                        progress = await anext(responses)
+                    seconds = SILENCE_SECONDS
+                    yield progress
         except TransferError as error:
             error.digest = request.digest
             raise
-        except StopAsyncIteration:
-            raise ReplicatorUnavailable("the replicator process disconnected; retry shortly", request.digest) from None
-        except (OSError, InvalidCommand) as error:  # TimeoutError is an OSError.
-            raise ReplicatorUnavailable(
-                "the replicator process is not responding; retry shortly", request.digest
-            ) from error
-        finally:
-            await responses.aclose()
+        except (StopAsyncIteration, TimeoutError) as error:
+            raise ReplicatorUnavailable(_NO_RESPONSE, request.digest) from error
 
-    async def fetch(self, request: BlobRequest) -> None:
-        """Return when a blob is verified and durable in the store. The errors are those of `subscribe`."""
-        # An empty range at the end of the blob completes only then.
-        async with aclosing(self.subscribe(request, request.size_bytes, request.size_bytes)) as messages:
-            async for message in messages:
-                if isinstance(message, RangeComplete):
-                    return
+    def fetch_copies(self, requests: list[BlobRequest]) -> AsyncGenerator[CopyProgress]:
+        """Run `replication.copies.receiving.fetch_copies`. Raises ReplicatorUnavailable."""
+        return self._stream(_Service.fetch_copies.request(requests))
+
+    def follow_upload(self, upload: RemoteUpload) -> AsyncGenerator[int]:
+        """Follow an upload on another member, and yield the bytes that have arrived. Raises ReplicatorUnavailable."""
+        return self._stream(_Service.follow_upload.request(upload), wait_for_server=False)
 
     async def prefetch(self, requests: Sequence[BlobRequest]) -> bool:
         """Queue blobs that will probably be requested soon. Return False, without raising, if the call fails."""
-        for batch in _batches(requests[:MAX_PREFETCH_BLOBS]):
+        for batch in message_batches(requests[:MAX_PREFETCH_BLOBS]):
             if not await self._try_send(_Service.prefetch.request(batch)):
                 return False
         return True
@@ -305,32 +284,14 @@ class ReplicatorClient:
         """
         if self.is_unresponsive or clock.monotonic() < self._unlimited_until.get(store, 0.0):
             return
-        is_limited = False
-        with suppress(OSError, InvalidCommand):
-            is_limited = await self._call_acquire(store, count)
+        acquiring = self._first(_Service.acquire_bandwidth.request(store, count), wait_for_server=False)
+        is_limited = await first_result(acquiring, self.until_unresponsive())
         if not is_limited:
             self._unlimited_until[store] = clock.monotonic() + UNLIMITED_CACHE_SECONDS
 
-    async def _call_acquire(self, store: StoreId, count: int) -> bool:
-        """Wait for bandwidth, and return whether a limit applies.
-
-        Raises:
-            OSError: the replicator is not running.
-        """
-
-        async def acquire() -> bool:
-            responses = _Service.acquire_bandwidth.request(store, count).send(self._ipc, wait_for_server=False)
-            async with aclosing(responses):
-                return await anext(responses)
-
-        return bool(await first_result(acquire(), self.until_unresponsive()))
-
     async def until_inventory_changed(self, sequence: int) -> None:
         """Wait until this node's inventory has a change after `sequence`, or the replicator is not running."""
-        responses = _Service.until_inventory_changed.request(sequence).send(self._ipc, wait_for_server=False)
-        with suppress(OSError, InvalidCommand):
-            async with aclosing(responses):
-                await anext(responses, None)
+        await self._first(_Service.until_inventory_changed.request(sequence), wait_for_server=False)
 
     async def until_unresponsive(self) -> None:
         """Return once the replicator has sent nothing for UNRESPONSIVE_SECONDS, although it was asked to."""
@@ -341,16 +302,13 @@ class ReplicatorClient:
                 await asyncio.Event().wait()
         self.is_unresponsive = True
 
-    async def prefetch_upload(self, upload: RemoteUpload, blob: BlobRequest | None) -> int | None:
-        """Prefetch an upload on another member, or finish the prefetch if the upload was committed as `blob`.
+    async def adopt_upload(self, upload: RemoteUpload, blob: BlobRequest) -> None:
+        """Stop following an upload, so that a fetch of its blob can continue from its data. This never raises."""
+        await self._try_send(_Service.adopt_upload.request(upload, blob))
 
-        Return the bytes received so far or, without raising, None if the upload is not prefetched.
-        """
-        return await self._try_send(_Service.prefetch_upload.request(upload, blob))
-
-    async def locate_prefetched_upload(self, upload: RemoteUpload) -> str:
-        """Prefetch an upload on another member, and return the ID of the local copy, or "" if there is none yet."""
-        return await self._try_send(_Service.locate_prefetched_upload.request(upload)) or ""
+    async def locate_followed_upload(self, upload: RemoteUpload) -> str:
+        """Follow an upload for a client, and return the ID of the local copy, or "" before that exists."""
+        return await self._try_send(_Service.locate_followed_upload.request(upload)) or ""
 
     async def record_reads(self, blobs: Sequence[BlobRead]) -> bool:
         """Report recent client reads. Return False, without raising, if the call fails."""
@@ -374,10 +332,23 @@ class ReplicatorClient:
         await self._ipc.close()
 
     async def _ping(self) -> None:
-        with suppress(OSError, InvalidCommand):
-            async with aclosing(_Service.ping.request().send(self._ipc)) as responses:
-                async for _ in responses:
+        await self._first(_Service.ping.request())
+
+    async def _stream[T](self, request: StreamRequest[T], *, wait_for_server: bool = True) -> AsyncGenerator[T]:
+        try:
+            async with aclosing(request.send(self._ipc, wait_for_server=wait_for_server)) as responses:
+                async for response in responses:
                     self._record_response()
+                    yield response
+        except (OSError, InvalidCommand) as error:
+            raise ReplicatorUnavailable(_NO_RESPONSE) from error
+
+    async def _first[T](self, request: StreamRequest[T], *, wait_for_server: bool = True) -> T | None:
+        """Return the first response of a stream, or None if the call fails."""
+        with suppress(ReplicatorUnavailable):
+            async with aclosing(self._stream(request, wait_for_server=wait_for_server)) as responses:
+                return await anext(responses, None)
+        return None
 
     def _record_response(self) -> None:
         self.is_unresponsive = False
@@ -391,18 +362,6 @@ class ReplicatorClient:
             return None
         self._record_response()
         return result
-
-
-def _batches(blob_requests: Sequence[BlobRequest]) -> Iterator[list[BlobRequest]]:
-    """Split the requests into batches with at most twice MAX_PREFETCH_PARTS_BYTES of part digests each."""
-    batch: list[BlobRequest] = []
-    for blob_request in blob_requests:
-        batch.append(blob_request)
-        if sum(len(entry.parts) for entry in batch) >= MAX_PREFETCH_PARTS_BYTES:
-            yield batch
-            batch = []
-    if batch:
-        yield batch
 
 
 def _check_parts(request: BlobRequest) -> None:

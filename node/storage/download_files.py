@@ -54,13 +54,20 @@ class LockedDownload:
         self._data = self._state = -1
         self._hash = new_hash(header.digest.algorithm)
         self._hashed_bytes = 0
+        self._has_imported_hash = False
         self._unchecked_bytes = 0  # Bytes written since the last free-space check.
 
     @classmethod
     def begin(
-        cls, store: NodeStore, directory: Path, header: DownloadStateHeader, part_digests: PartDigests | None
+        cls,
+        store: NodeStore,
+        directory: Path,
+        header: DownloadStateHeader,
+        part_digests: PartDigests | None,
+        *,
+        is_resumable: bool = True,
     ) -> LockedDownload:
-        """Create a new download in a new directory.
+        """Create a new download in a new directory. One that is not resumable supports only `commit_whole`.
 
         Raises:
             StoreFull: the disk is full.
@@ -71,7 +78,7 @@ class LockedDownload:
                 directory.mkdir(mode=0o700)
             download = cls(store, directory, lock_directory(directory), header, part_digests)
             try:
-                download._create()
+                download._create(is_resumable=is_resumable)
             except BaseException:
                 download.release()
                 raise
@@ -91,8 +98,6 @@ class LockedDownload:
         Raises:
             StoreError: the store failed.
         """
-        if not _state_matches(directory / "state", header):
-            return None
         with suppress(StoreError):
             download = cls(store, directory, lock_directory(directory), header, part_digests)
             try:
@@ -238,13 +243,36 @@ class LockedDownload:
             StoreFailed: the disk or service failed.
         """
         size_bytes = self.hash_up_to(self.pieces.size_bytes)
-        actual = Digest(digest.algorithm, self._hash.hexdigest())
-        if actual != digest:
-            raise DigestMismatch(digest, actual)
+        if self._has_imported_hash and not self.has_digest(digest):  # It may cover bytes that were fetched again.
+            self._hash = new_hash(digest.algorithm)
+            self._hashed_bytes = 0
+            self.hash_up_to(size_bytes)
 
+        self._require_digest(digest)
         if not self._store.confirm(digest, size_bytes):
-            sync_and_adopt(self._store, self._data, self.directory / "data", digest, size_bytes)
+            self._sync_and_adopt()
         return size_bytes
+
+    def commit_whole(self, content: bytes) -> None:
+        """Verify the blob's whole content, store it durably, and remove the download. Errors are as for `commit`."""
+        try:
+            self._hash.update(content)
+            self._require_digest(self._header.digest)
+            self.write_at(0, content)
+            self._sync_and_adopt()
+        finally:
+            with suppress(StoreError):  # Any leftovers expire later.
+                self.remove()
+
+    def _require_digest(self, digest: Digest) -> None:
+        if not self.has_digest(digest):
+            raise DigestMismatch(digest, Digest(digest.algorithm, self._hash.hexdigest()))
+
+    def _sync_and_adopt(self) -> None:
+        if self._store.stores_locally:
+            with disk_errors("syncing a download"):
+                sync_file(self._data)
+        self._store.adopt(self.directory / "data", self._header.digest, self._header.size_bytes)
 
     def release(self) -> None:
         """Close the files and release the lock."""
@@ -265,10 +293,12 @@ class LockedDownload:
         finally:
             self.release()
 
-    def _create(self) -> None:
+    def _create(self, *, is_resumable: bool) -> None:
         header = self._header
         with disk_errors("creating a download"):
             self._data = os.open(self.directory / "data", _DATA_OPEN_FLAGS | os.O_CREAT | os.O_EXCL, 0o640)
+            if not is_resumable:
+                return
             os.ftruncate(self._data, header.size_bytes)
             self._state = os.open(self.directory / "state", _DATA_OPEN_FLAGS | os.O_CREAT | os.O_EXCL, 0o640)
             self._write_header()
@@ -329,20 +359,25 @@ class LockedDownload:
             write_entry(self._state, piece, count)
         self.pieces = Pieces(header.size_bytes, header.piece_bytes, received, verified, verifiable=True)
 
-        if sum(verified) != upload_state.offset:
+        if sum(received) != upload_state.offset:
             return
         restored_hash = restore_hash(upload_state.algorithm, upload_state.hash_state, reached)
         if restored_hash and restored_hash.algorithm == header.digest.algorithm:
             self._hash = restored_hash
             self._hashed_bytes = reached
+            self._has_imported_hash = True
 
     def _reopen(self) -> None:
         header = self._header
         self._data = os.open(self.directory / "data", _DATA_OPEN_FLAGS)
         self._state = os.open(self.directory / "state", _DATA_OPEN_FLAGS)
         stored_header = DownloadStateHeader.decode(os.pread(self._state, HEADER_BYTES, 0))
-        if stored_header is None or os.fstat(self._data).st_size != header.size_bytes:
-            raise StoreFailed("the state file of a download changed while it was being opened")
+        is_same_blob = stored_header and (stored_header.digest, stored_header.piece_bytes) == (
+            header.digest,
+            header.piece_bytes,
+        )
+        if stored_header is None or not is_same_blob or os.fstat(self._data).st_size != header.size_bytes:
+            raise StoreFailed("the state file of a download does not describe its blob")
 
         pieces = Pieces(header.size_bytes, header.piece_bytes)
         piece_sizes = [pieces.stop(piece) - pieces.start(piece) for piece in range(pieces.count)]
@@ -405,14 +440,6 @@ class LockedDownload:
             raise StoreFailed("writing the state file of a download: short write")
 
 
-def sync_and_adopt(store: NodeStore, descriptor: int, path: Path, digest: Digest, size_bytes: int) -> None:
-    """Durably turn a verified file, which is open as `descriptor`, into a blob. Errors are as for `NodeStore.adopt`."""
-    if store.stores_locally:
-        with disk_errors("syncing a download"):
-            sync_file(descriptor)
-    store.adopt(path, digest, size_bytes)
-
-
 def _count_matching_parts(upload_state: UploadState, part_digests: PartDigests) -> int:
     """Return how many leading parts of an upload have the same digests as the blob's parts."""
     parts = upload_state.parts or b""
@@ -423,17 +450,3 @@ def _count_matching_parts(upload_state: UploadState, part_digests: PartDigests) 
         if parts[span] != expected[span]:
             return index
     return count
-
-
-def _state_matches(state: Path, header: DownloadStateHeader) -> bool:
-    """Return whether a state file is for the same blob and piece size as `header`."""
-    try:
-        with state.open("rb") as file:
-            stored_header = DownloadStateHeader.decode(file.read(HEADER_BYTES))
-    except OSError:
-        return False
-    expected = (header.digest, header.size_bytes, header.piece_bytes)
-    return (
-        stored_header is not None
-        and (stored_header.digest, stored_header.size_bytes, stored_header.piece_bytes) == expected
-    )

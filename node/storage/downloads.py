@@ -1,6 +1,7 @@
 """Storage for blobs that are being fetched from other nodes.
 
-Each download is a subdirectory with two files: `<uuid>/data`, which is filled in pieces, and `<uuid>/state`. One
+Each download is a subdirectory with two files: `data`, which is filled in pieces, and `state`. Its name is
+`<hex digest>.<uuid>`, and a small blob that arrives whole needs no `state`. One
 process at a time locks a download (flock). Gateways open `data` to read the ranges that have been reported as
 available. An interrupted download is resumed by the next fetch of the same blob, or removed after it has been idle for
 a long time.
@@ -8,12 +9,13 @@ a long time.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import threading
-from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Executor, Future, wait
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,18 +25,18 @@ from consensus.system import clock, entropy
 from node.runtime import threads
 from node.storage.base import NodeStore, disk_errors
 from node.storage.download_files import LockedDownload
-from node.storage.download_state import HEADER_BYTES, DownloadStateHeader, checksum_parts
+from node.storage.download_state import DownloadStateHeader, checksum_parts
 from node.storage.reader import FileReader
-from node.storage.staged_batches import StagedBatch, discard_staged_files, remove_old_staged_files
 from node.storage.upload_session import discard
 from replication.fetch.verify import PartDigests
 from replication.pieces import piece_size_for
-from replication.stores import BlobNotFound, StoreError, StoreFailed, UploadBusy, UploadNotFound
+from replication.stores import BlobDenied, BlobNotFound, StoreError, StoreFailed, UploadBusy, UploadNotFound
 
 DOWNLOADS_DIRECTORY = "downloads"
-UPLOAD_PREFETCH_DIRECTORY = "upload-mirrors"
+FOLLOWED_UPLOADS_DIRECTORY = "upload-mirrors"
+MAX_WHOLE_BLOBS = 6  # That a process stores at a time. This leaves threads for the transfers that have readers.
 
-_DOWNLOAD_ID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
+_DOWNLOAD_ID = re.compile(r"([0-9a-f]{64,128}\.)?[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 
 
 class FilesystemDownload:
@@ -54,7 +56,7 @@ class FilesystemDownload:
 
     @property
     def download_id(self) -> str:
-        """The download's UUID, which is also the name of its directory."""
+        """The name of the download's directory."""
         return self._locked.directory.name
 
     def split(self, span_bytes: int) -> None:
@@ -81,6 +83,8 @@ class FilesystemDownload:
         self.pieces.set_progress(piece, reached, verified)
         if not is_valid:
             self.drop_unverified(piece)
+        elif verified > begin:  # Readers are about to get another part.
+            self._check_allowed()
         return bool(is_valid)
 
     def drop_unverified(self, piece: int) -> None:
@@ -157,6 +161,7 @@ class FilesystemDownloads:
         self._uploads = uploads
         self._check_allowed = check_allowed
         self._space_lock = threading.Lock()
+        self._whole_blobs = asyncio.Semaphore(MAX_WHOLE_BLOBS)
         self._active: list[LockedDownload] = []
 
     @classmethod
@@ -172,7 +177,7 @@ class FilesystemDownloads:
     ) -> FilesystemDownloads:
         """Open the downloads in `directory`, creating it if necessary. Blocks.
 
-        `incarnation` means the same as in `FilesystemUploads.open`. `uploads` is a directory of prefetched uploads:
+        `incarnation` means the same as in `FilesystemUploads.open`. `uploads` is a directory of followed uploads:
         if one of them holds the beginning of a requested blob, the download takes over its bytes. `check_allowed`
         raises StoreError for a blob that must not be stored here. It is called before a download starts, while it runs,
         and before it is committed. Downloads for the cache leave `push_room_bytes` free above the store's minimum.
@@ -190,25 +195,33 @@ class FilesystemDownloads:
     ) -> FilesystemDownload:
         """Resume an interrupted download of the blob, or start a new one."""
         self._check_allowed(digest)
-        header = DownloadStateHeader(
-            digest, size_bytes, piece_size_for(size_bytes), self._incarnation, checksum_parts(parts)
-        )
+        header = self._header(digest, size_bytes, parts)
         spare_bytes = self._push_room_bytes if is_for_cache else 0
         job = partial(self._resume_or_begin, header, PartDigests.for_blob(digest, size_bytes, parts), spare_bytes)
         locked = await threads.acquire(self._store.writers, job, LockedDownload.release)
         return FilesystemDownload(self._store, locked, partial(self._check_allowed, digest))
 
-    @asynccontextmanager
-    async def open_batch(self, sizes: Mapping[Digest, int]) -> AsyncIterator[StagedBatch]:
-        """Prepare to store those of the blobs that are missing, after checking residency and the free space."""
+    async def find_missing(self, sizes: Mapping[Digest, int]) -> set[Digest]:
+        """Return those of the blobs that are not stored, after checking residency and the free space."""
         for digest in sizes:
             self._check_allowed(digest)
-        batch = StagedBatch(self._store, self._directory, self._incarnation, self._check_allowed)
-        await threads.acquire(self._store.writers, partial(self._stage, batch, sizes), StagedBatch.remove_files)
-        try:
-            yield batch
-        finally:
-            await threads.run(self._store.writers, batch.remove_files)
+        return await threads.run(self._store.writers, partial(self._find_missing, sizes))
+
+    async def store_whole(self, digest: Digest, content: bytes, is_wanted: Callable[[Digest], bool]) -> None:
+        """Verify a small blob and store it durably, unless it is already stored."""
+        async with self._whole_blobs:
+            begin = partial(self._begin_whole, digest, len(content))
+            locked = await threads.acquire(self._store.committers, begin, _remove_if_any)
+            if locked is None:
+                return
+            try:
+                self._check_allowed(digest)
+                if not is_wanted(digest):
+                    raise BlobDenied(f"no repository has {digest} any more")
+            except StoreError:
+                await asyncio.shield(threads.run(self._store.writers, locked.remove))
+                raise
+            await asyncio.shield(threads.run(self._store.committers, partial(locked.commit_whole, content)))
 
     async def reader(self, download_id: str, size_bytes: int) -> FileReader:
         """Open the data of a download that any process of this node has locked, or had a moment ago.
@@ -228,22 +241,34 @@ class FilesystemDownloads:
         """Delete unlocked downloads that have been idle for `idle_seconds`, and return their number."""
         return await threads.run(self._store.writers, partial(self._remove_idle, clock.wall_ms() / 1000 - idle_seconds))
 
-    def _stage(self, batch: StagedBatch, sizes: Mapping[Digest, int]) -> StagedBatch:
+    def _header(self, digest: Digest, size_bytes: int, parts: bytes = b"") -> DownloadStateHeader:
+        piece_bytes = piece_size_for(size_bytes)
+        return DownloadStateHeader(digest, size_bytes, piece_bytes, self._incarnation, checksum_parts(parts))
+
+    def _new_directory(self, digest: Digest) -> Path:
+        return self._directory / f"{digest.hex}.{entropy.new_uuid()}"
+
+    def _find_missing(self, sizes: Mapping[Digest, int]) -> set[Digest]:
         stored = self._store.sizes_of(sizes)
-        missing = {digest: size_bytes for digest, size_bytes in sizes.items() if stored.get(digest) != size_bytes}
+        missing = {digest for digest, size_bytes in sizes.items() if stored.get(digest) != size_bytes}
         if missing:
             with self._space_lock:
-                self._require_free_space(sum(missing.values()))
-        batch.create_files(missing)
-        return batch
+                self._require_free_space(sum(sizes[digest] for digest in missing))
+        return missing
+
+    def _begin_whole(self, digest: Digest, size_bytes: int) -> LockedDownload | None:
+        if self._store.confirm(digest, size_bytes):
+            return None
+        self._store.require_free_space(size_bytes)
+        header = self._header(digest, size_bytes)
+        return LockedDownload.begin(self._store, self._new_directory(digest), header, None, is_resumable=False)
 
     def _resume_or_begin(
         self, header: DownloadStateHeader, part_digests: PartDigests | None, spare_bytes: int
     ) -> LockedDownload:
-        running = {download.directory.name for download in self._active if download.is_locked}
         resumable = (
             LockedDownload.resume(self._store, candidate, header, part_digests)
-            for candidate in _list_subdirectories(self._directory, skipped=running)
+            for candidate in _list_subdirectories(self._directory, header.digest.hex)
         )
         locked = next(filter(None, resumable), None) or self._begin_from_upload(header, part_digests)
 
@@ -252,7 +277,7 @@ class FilesystemDownloads:
                 missing_bytes = locked.missing_bytes if locked else header.size_bytes
                 self._require_free_space(missing_bytes + spare_bytes)
                 locked = locked or LockedDownload.begin(
-                    self._store, self._directory / entropy.new_uuid(), header, part_digests
+                    self._store, self._new_directory(header.digest), header, part_digests
                 )
             except BaseException:
                 if locked:
@@ -266,7 +291,7 @@ class FilesystemDownloads:
     ) -> LockedDownload | None:
         if self._uploads is None or part_digests is None or not part_digests.parts:
             return None
-        directory = self._directory / entropy.new_uuid()
+        directory = self._new_directory(header.digest)
         converted = (
             LockedDownload.from_upload(self._store, directory, header, part_digests, candidate)
             for candidate in _list_subdirectories(self._uploads)
@@ -293,7 +318,7 @@ class FilesystemDownloads:
         return FileReader(self._store, descriptor, size_bytes)
 
     def _remove_idle(self, before: float) -> int:
-        removed = remove_old_staged_files(self._directory, before)
+        removed = 0
         for directory in _list_subdirectories(self._directory):
             with suppress(StoreError):  # The download is locked, already gone, or cannot be removed right now.
                 removed += discard(directory, touched_before=before)
@@ -303,32 +328,36 @@ class FilesystemDownloads:
 def discard_partial_copies(data_dir: Path, digests: Collection[Digest]) -> None:
     """Delete a node's interrupted downloads of these blobs. Blocks.
 
-    The idle prefetches of other members' uploads are deleted too, because their digests are unknown.
+    The idle copies of other members' uploads are deleted too, because their digests are unknown. So are the downloads
+    whose names have no digest.
 
     Raises:
         StoreFailed: one of the blobs is being downloaded, or the disk failed.
     """
-    for prefetch in (data_dir / UPLOAD_PREFETCH_DIRECTORY).glob("*/data"):
+    for followed in (data_dir / FOLLOWED_UPLOADS_DIRECTORY).glob("*/data"):
         with suppress(UploadNotFound, UploadBusy):
-            discard(prefetch.parent)
+            discard(followed.parent)
 
-    discard_staged_files(data_dir / DOWNLOADS_DIRECTORY, digests)
-
-    active = []
-    for state in (data_dir / DOWNLOADS_DIRECTORY).glob("*/state"):
-        with disk_errors("deleting a download"), suppress(FileNotFoundError, UploadNotFound), state.open("rb") as file:
-            header = DownloadStateHeader.decode(file.read(HEADER_BYTES))
-            if header and header.digest in digests:
-                try:
-                    discard(state.parent)
-                except UploadBusy:
-                    active.append(header.digest)
+    wanted = {digest.hex for digest in digests}
+    active = ""
+    for directory in (data_dir / DOWNLOADS_DIRECTORY).glob("*/"):
+        digest_hex, has_digest, _ = directory.name.partition(".")
+        if digest_hex in wanted or not has_digest:
+            try:
+                with suppress(UploadNotFound):
+                    discard(directory)
+            except UploadBusy:
+                active = digest_hex
     if active:
-        raise StoreFailed(f"{active[0]} is still being downloaded")
+        raise StoreFailed(f"the blob {active} is still being downloaded")
 
 
-def _list_subdirectories(directory: Path, skipped: Collection[str] = ()) -> list[Path]:
+def _remove_if_any(download: LockedDownload | None) -> None:
+    if download:
+        download.remove()
+
+
+def _list_subdirectories(directory: Path, prefix: str = "") -> list[Path]:
     with disk_errors("listing downloads"):
-        return [
-            directory / name for name in os.listdir(directory) if name not in skipped and _DOWNLOAD_ID.fullmatch(name)
-        ]
+        names = [name for name in os.listdir(directory) if name.startswith(prefix)]
+    return [directory / name for name in names if _DOWNLOAD_ID.fullmatch(name)]

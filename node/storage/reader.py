@@ -13,7 +13,7 @@ from functools import partial
 from node.runtime import threads
 from node.storage.base import NodeStore, disk_errors
 from node.storage.syscalls import is_cached
-from replication.stores import StoreFailed
+from replication.stores import BlobReader, StoreFailed
 
 CHANGE_MARKS = 10_000
 _SAME_CHANGE_NS = 20_000_000
@@ -28,7 +28,7 @@ def change_mark(status: os.stat_result) -> int:
     return (status.st_mtime_ns if is_set_with_last_change else status.st_ctime_ns) % CHANGE_MARKS
 
 
-class FileReader:
+class FileReader(BlobReader):
     """A BlobReader on an open file.
 
     Pass `size_bytes` for a file that is still being written. The caller must then read only ranges that are present.
@@ -44,6 +44,11 @@ class FileReader:
     def size_bytes(self) -> int:
         """The size of the blob in bytes."""
         return self._size_bytes
+
+    @property
+    def max_gap_bytes(self) -> int:
+        """Nothing, because a file can be read at any offset."""
+        return 0
 
     @property
     def copy_id(self) -> str:
@@ -76,6 +81,13 @@ class FileReader:
         """
         in_cache = is_cached(self._descriptor, offset, length)
         return in_cache and bool(self.read_cached(offset + length - 1, 1))
+
+    async def find_cached(self, offset: int, length: int) -> tuple[int, int] | None:
+        """Return the descriptor and the length if the range is in the page cache."""
+        with suppress(StoreFailed):  # The read that follows reports the error, or fails over to another node.
+            if self.is_cached(offset, length):
+                return self._descriptor, length
+        return None
 
     def read_cached(self, offset: int, length: int) -> bytes:
         """Read the prefix of a range that is available without waiting for the disk.

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from consensus.model.names import Digest
+from consensus.model.parts import PartHasher
 from consensus.system.disk import SAFE_OPEN_FLAGS
 from node.runtime import threads
 from node.storage.base import NodeStore, disk_errors
@@ -82,14 +83,20 @@ def count_quarantined(digest: Digest, reason: str) -> None:
 
 
 class BlobHasher:
-    """Hashes an open blob one chunk at a time, without blocking the event loop. `offset` is the progress in bytes."""
+    """Hashes an open blob one chunk at a time, without blocking the event loop. `offset` is the progress in bytes.
 
-    def __init__(self, blobs: NodeStore, reader: BlobReader, digest: Digest) -> None:
+    With `parts`, it checks those digests, which is much faster. They can be wrong, so a mismatch proves nothing.
+    """
+
+    def __init__(self, blobs: NodeStore, reader: BlobReader, digest: Digest, parts: bytes = b"") -> None:
         self.offset = 0
         self._blobs = blobs
         self._reader = reader
         self._digest = digest
+        self._parts = parts
+        self._part_hasher = PartHasher()
         self._hasher = hashlib.new(digest.algorithm)
+        reader.expect(reader.size_bytes)
 
     @property
     def is_done(self) -> bool:
@@ -99,11 +106,14 @@ class BlobHasher:
     async def hash_next_chunk(self) -> None:
         """Read and hash up to CHUNK_BYTES. Raises StoreFailed."""
         chunk = await self._reader.read(self.offset, CHUNK_BYTES)
-        await threads.run(self._blobs.hashers, partial(self._hasher.update, chunk))
+        update = self._part_hasher.update if self._parts else self._hasher.update
+        await threads.run(self._blobs.hashers, partial(update, chunk))
         self.offset += len(chunk)
 
     def mismatch(self) -> str:
-        """Return how the hashed content differs from the digest, or "" if it matches."""
+        """Return how the hashed content differs from the digest or the part digests, or "" if it matches."""
+        if self._parts:
+            return "" if self._part_hasher.digests(self.offset) == self._parts else "a part does not match its digest"
         return _mismatch(self._digest, self._hasher.hexdigest())
 
 
@@ -198,7 +208,6 @@ def _check_file(disk: FilesystemStore, digest: Digest, cancelled: threading.Even
 
 async def _check_object(bucket: BucketStore, digest: Digest) -> Corruption | None:
     with closing(await bucket.open(digest)) as reader:
-        reader.read_ahead_stop = reader.size_bytes
         for _ in range(2):  # As for a file, a second read confirms a failure.
             hasher = BlobHasher(bucket, reader, digest)
             while not hasher.is_done:

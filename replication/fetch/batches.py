@@ -1,11 +1,9 @@
 """Fetches small background copies in batches, so that a backlog is not limited by one round trip for each blob.
 
-A batch is one request for several whole blobs from one store. It counts against the bandwidth limits, or the LEDBAT
-window, like one slice of a transfer. Each blob is verified and synced before it becomes visible.
-
-Batches handle only the normal case. A blob that a batch has not stored, for whatever reason, gets an ordinary transfer,
-which tries the other sources, blames a corrupt one and reports the error. A reader never waits for a batch: it starts
-a transfer of its own.
+A batch is one request for several whole blobs from one store. It counts against the limits like one slice of a
+transfer, so it gets smaller on a congested link. A blob that a batch has not stored, for whatever reason, gets an
+ordinary transfer, which tries the other sources, blames a corrupt one and reports the error. A reader never waits for
+a batch: it starts a transfer of its own.
 """
 
 from __future__ import annotations
@@ -13,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -24,15 +22,12 @@ from consensus.system.timeouts import timeout_in_steps
 from replication.fetch.ratelimit import BandwidthLimiter
 from replication.fetch.sources import BlobRequest, Priority
 from replication.peers.directory import PeerError
-from replication.peers.messages import MAX_BATCH_BLOBS, MAX_BATCHED_BLOB_BYTES, BatchedBlob
-from replication.stores import DownloadBatch, DownloadStore, StoreError
+from replication.peers.messages import MAX_BATCH_BLOBS, MAX_BATCHED_BLOB_BYTES, BatchedBlob, split_batch
+from replication.stores import DownloadStore, StoreError
+from replication.timing import STALL_SECONDS
 
 MAX_BATCHES = 32  # Further blobs wait in their work source. Each batch holds up to MAX_BATCHED_BLOB_BYTES in memory.
 MAX_BATCHES_BESIDE_READERS = 2  # While clients wait for other blobs, which need the link and the CPU.
-MAX_COMMITS = 4  # At a time. This leaves threads for the transfers that have readers.
-MAX_WINDOW_SHARE = 4  # A blob that is larger than this part of the LEDBAT window needs a transfer, which has slices.
-RESPONSE_SECONDS = 10.0  # The time for a whole response.
-PAUSE_SECONDS = 30.0  # How long a store gets no batches after one has failed.
 
 StoredObserver = Callable[[BlobRequest, StoreId, float | None], None]
 
@@ -40,14 +35,8 @@ StoredObserver = Callable[[BlobRequest, StoreId, float | None], None]
 class BatchSource(Protocol):
     """A client that reads several blobs from another store with one request."""
 
-    def stream_batch(
-        self, store: StoreId, blobs: Sequence[BatchedBlob]
-    ) -> AbstractAsyncContextManager[AsyncIterator[bytes | None]]:
-        """Stream the unverified content of each blob in order, or None for a blob that the store did not send.
-
-        Raises:
-            PeerError: the request failed, or the store's member does not serve batches.
-        """
+    def stream_batch(self, store: StoreId, blobs: Sequence[BatchedBlob]) -> AsyncIterator[bytes]:
+        """Stream the unverified body that `split_batch` divides. Raises PeerError."""
 
     def rtt_seconds(self, store: StoreId) -> float:
         """Return the last measured round-trip time to the store, or infinity if it is unknown."""
@@ -57,7 +46,7 @@ class BatchSource(Protocol):
 class _Batch:
     store: StoreId
     priority: Priority
-    requests: list[BlobRequest] = field(default_factory=list)
+    requests: dict[Digest, BlobRequest] = field(default_factory=dict)  # Those that are not stored yet.
     size_bytes: int = 0
 
 
@@ -66,8 +55,7 @@ class BatchFetcher:
 
     `on_stored` gets each blob that is now present, with the batch's store and the seconds that the fetch took, or None
     if the blob was there already. `on_done` is called after each batch. The owner must take the blobs that were not
-    stored from `failed`. A batch fails if `is_wanted` returns False for one of its blobs. `has_readers` returns whether
-    clients are waiting for any blob.
+    stored from `failed`. A blob is stored only if `is_wanted` returns True when it has arrived.
     """
 
     def __init__(
@@ -92,8 +80,6 @@ class BatchFetcher:
         self._on_done = on_done
         self._unsent: dict[tuple[StoreId, Priority], _Batch] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._commits = asyncio.Semaphore(MAX_COMMITS)
-        self._paused_until: dict[StoreId, float] = {}
 
     @property
     def is_full(self) -> bool:
@@ -107,15 +93,16 @@ class BatchFetcher:
         store = min(request.sources, key=self._source.rtt_seconds)
         key = (store, request.priority)
         batch = self._unsent.get(key) or _Batch(store, request.priority)
-        batch_bytes, max_blob_bytes = self._size_limits(batch, self._source.rtt_seconds(store))
-        if request.size_bytes > max_blob_bytes or clock.monotonic() < self._paused_until.get(store, 0.0):
+        if request.size_bytes > min(self._limiter.max_slice_bytes(batch, store), MAX_BATCHED_BLOB_BYTES):
             return False
 
-        is_too_large = batch.size_bytes + request.size_bytes > batch_bytes
+        max_bytes = min(self._limiter.request_bytes(batch, store, len(self._tasks) + 1), MAX_BATCHED_BLOB_BYTES)
+        is_too_large = batch.size_bytes + request.size_bytes > max_bytes
         if batch.requests and (is_too_large or len(batch.requests) == MAX_BATCH_BLOBS):
             self._send(batch)
             batch = _Batch(store, request.priority)
-        batch.requests.append(request)
+
+        batch.requests[request.digest] = request
         batch.size_bytes += request.size_bytes
         self._unsent[key] = batch
         self.digests.add(request.digest)
@@ -124,8 +111,7 @@ class BatchFetcher:
     def send_all(self) -> None:
         """Start the batches that are not full yet, unless they would have to wait anyway."""
         while self._unsent and not self.is_full:
-            oldest = next(iter(self._unsent))
-            self._send(self._unsent[oldest])
+            self._send(next(iter(self._unsent.values())))
 
     async def close(self) -> None:
         """Cancel all batches."""
@@ -135,17 +121,10 @@ class BatchFetcher:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def _size_limits(self, batch: _Batch, rtt_seconds: float) -> tuple[int, int]:
-        """Return the bytes at which the batch is full, and the size of the largest blob that may be sent alone."""
-        if queue := self._limiter.ledbat_queue(batch, batch.store, rtt_seconds):
-            return queue.window.slice_bytes, min(queue.window.size_bytes // MAX_WINDOW_SHARE, MAX_BATCHED_BLOB_BYTES)
-        slice_bytes = min(self._limiter.max_slice_bytes(batch, batch.store), MAX_BATCHED_BLOB_BYTES)
-        return slice_bytes, slice_bytes
-
     def _send(self, batch: _Batch) -> None:
         assert self._source
         del self._unsent[batch.store, batch.priority]
-        task = asyncio.get_running_loop().create_task(self._run(self._source, batch))
+        task = asyncio.create_task(self._run(self._source, batch))
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
 
@@ -156,52 +135,38 @@ class BatchFetcher:
 
     async def _run(self, source: BatchSource, batch: _Batch) -> None:
         started_at = clock.monotonic()
-        remaining = {request.digest: request for request in batch.requests}
 
         def finish(digest: Digest, seconds: float | None) -> None:
             self.digests.discard(digest)
-            self._on_stored(remaining.pop(digest), batch.store, seconds)
+            self._on_stored(batch.requests.pop(digest), batch.store, seconds)
 
-        async def commit(download: DownloadBatch, digest: Digest, content: bytes) -> None:
+        async def store(digest: Digest, content: bytes) -> None:
             with suppress(StoreError):
-                async with self._commits:
-                    await download.commit(digest, content)
+                await self._downloads.store_whole(digest, content, self._is_wanted)
                 finish(digest, clock.monotonic() - started_at)
 
         try:
             with suppress(StoreError):
-                sizes = {request.digest: request.size_bytes for request in batch.requests}
-                async with self._downloads.open_batch(sizes) as download:
-                    if not all(map(self._is_wanted, sizes)):  # A later purge stops its blob by deleting the file.
-                        return
-                    for digest in sizes.keys() - download.missing:
-                        finish(digest, None)
-                    contents = await self._receive(source, batch, list(remaining.values())) if remaining else {}
-                    await run_all(commit(download, digest, content) for digest, content in contents.items())
+                sizes = {digest: request.size_bytes for digest, request in batch.requests.items()}
+                for digest in sizes.keys() - await self._downloads.find_missing(sizes):
+                    finish(digest, None)
+                contents = await self._receive(source, batch) if batch.requests else {}
+                await run_all(map(store, contents, contents.values(), strict=True))
         finally:
-            self.digests.difference_update(remaining)
-            self.failed.extend(remaining.values())
+            self.digests.difference_update(batch.requests)
+            self.failed.extend(batch.requests.values())
 
-    async def _receive(self, source: BatchSource, batch: _Batch, requests: list[BlobRequest]) -> dict[Digest, bytes]:
+    async def _receive(self, source: BatchSource, batch: _Batch) -> dict[Digest, bytes]:
         """Return the contents that have arrived, even if the request has failed afterwards."""
         blobs = [
-            BatchedBlob(str(request.digest), request.size_bytes, request.project, request.reason)
-            for request in requests
+            BatchedBlob.of(digest, request.size_bytes, request.reason) for digest, request in batch.requests.items()
         ]
-        size_bytes = sum(blob.size_bytes for blob in blobs)
-        contents: dict[Digest, bytes] = {}
-        queue = self._limiter.ledbat_queue(batch, batch.store, source.rtt_seconds(batch.store))
-        async with self._limiter.reserve(batch, batch.store, size_bytes, queue) as on_response:
-            if clock.monotonic() < self._paused_until.get(batch.store, 0.0):
-                return contents
-            try:
-                async with timeout_in_steps(RESPONSE_SECONDS), source.stream_batch(batch.store, blobs) as stream:
-                    on_response()
-                    digests = (request.digest for request in requests)
-                    async for content in stream:
-                        digest = next(digests)
-                        if content is not None:
-                            contents[digest] = content
-            except PeerError, TimeoutError:
-                self._paused_until[batch.store] = clock.monotonic() + PAUSE_SECONDS
-        return contents
+        body = bytearray()
+        with suppress(PeerError, TimeoutError):
+            async with (
+                self._limiter.reserve(batch, batch.store, sum(blob.size_bytes for blob in blobs)),
+                timeout_in_steps(STALL_SECONDS),
+            ):
+                async for chunk in source.stream_batch(batch.store, blobs):
+                    body += chunk
+        return split_batch(blobs, body)

@@ -12,7 +12,7 @@ import math
 import struct
 from bisect import bisect_right
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
-from typing import NamedTuple, Protocol, runtime_checkable
+from typing import NamedTuple
 
 from consensus.model.parts import new_hasher
 from replication.peers.messages import MAX_AVERAGE_CHUNK_BYTES, MIN_AVERAGE_CHUNK_BYTES
@@ -24,11 +24,6 @@ MIN_MATCH_BYTES = 2 * 1024  # A shorter match is not worth another range in a re
 
 _DIGEST_BYTES = 8
 RECORD = struct.Struct(f">I{_DIGEST_BYTES}s")
-
-
-@runtime_checkable
-class _ReadsAhead(Protocol):
-    read_ahead_stop: int
 
 
 def average_chunk_bytes(size_bytes: int) -> int:
@@ -55,8 +50,7 @@ class Chunker:
 
     async def list_chunks(self, reader: BlobReader, span: range, average_bytes: int) -> AsyncIterator[bytes]:
         """Yield the chunk list of a range of the blob, a few records at a time. Raises StoreError."""
-        if isinstance(reader, _ReadsAhead):
-            reader.read_ahead_stop = span.stop
+        reader.expect(span.stop)
 
         read_bytes = max(READ_BYTES, 4 * average_bytes)
         offset = span.start

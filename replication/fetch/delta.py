@@ -140,9 +140,7 @@ class Delta:
             self._by_source.count_reuse(self._store, reused_bytes=max(0, unsent_bytes))
 
     @asynccontextmanager
-    async def open(
-        self, store: StoreId, span: range, matches: Matches, on_response: Callable[[], None]
-    ) -> AsyncIterator[RangeResponse]:
+    async def open(self, store: StoreId, span: range, matches: Matches) -> AsyncIterator[RangeResponse]:
         """Stream a range of the blob, of which `store` sends only the gaps. Raises DeltaFailed."""
         request = self._request
         gaps = list(matches.gaps(span.start, span.stop))
@@ -153,7 +151,6 @@ class Delta:
                 if gaps:
                     response = self._context.source.stream_ranges(store, request.digest, gaps, request.reason)
                     read_gap = await stack.enter_async_context(response)
-                    on_response()
                 parts: list[range | Match] = [*gaps, *matches.within(span.start, span.stop)]
                 parts.sort(key=lambda part: part.start)
                 content = await stack.enter_async_context(aclosing(self._assemble(parts, read_gap)))

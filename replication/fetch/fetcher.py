@@ -63,10 +63,8 @@ MAX_PREFETCH_QUEUE = 256  # The length of the prefetch queue.
 MAX_COPY_QUEUE = 4096  # The length of the queue of second copies, which the leader refills.
 BACKGROUND_TRANSFERS = 2  # The number of slots for transfers without readers.
 BACKGROUND_REQUESTS = 1  # Per background transfer, while any reader is waiting.
-LEDBAT_REQUESTS = 8  # Replaces that for a transfer that uses only spare capacity.
 SLOW_SECONDS = 10.0  # After this time, a transfer no longer counts towards BACKGROUND_TRANSFERS.
 SMALL_BYTES = 1024 * 1024  # Nor does a distant prefetch up to this size, which waits for round trips.
-SMALL_COPY_BYTES = 4 * 1024 * 1024  # Nor does a copy or a repair up to this size.
 MAX_BACKGROUND_TRANSFERS = 8  # Including those. Applies separately to planned transfers and to the others.
 TIME_SLICE_SECONDS = 300.0  # The minimum time that a planned transfer runs before it is suspended for another.
 MAX_DEFERRED = 32  # The number of planned transfers that can be suspended and waiting to resume.
@@ -85,6 +83,9 @@ class FetcherStatus:
     subscriptions: int
     requests_in_flight: int
     waiting: int
+
+
+FinishListener = Callable[[Digest, Exception | None], None]  # Gets a blob, and the error unless it is stored.
 
 
 class _DeferredFetch(NamedTuple):
@@ -149,11 +150,12 @@ class Fetcher:
         self._queued: dict[Digest, Transfer] = {}  # Those that wait for a slot. Each has a reader.
         self._queue = BlobQueue(MAX_TRANSFERS)
         self._places: dict[Transfer, Place] = {}
-        self._readers = Counter[str]()  # The number of subscriptions by project.
+        self._readers = Counter[str]()  # The number of subscriptions by share.
         self._prefetch_queue: deque[BlobRequest] = deque()
         self._copy_queue: dict[Digest, BlobRequest] = {}
         self._deferred: deque[_DeferredFetch] = deque()
         self._tasks: dict[Transfer, asyncio.Task[None]] = {}  # Includes suspended transfers that are still stopping.
+        self.listeners: set[FinishListener] = set()  # They learn the result of each fetch.
         self._blocking_tasks: dict[Digest, asyncio.Task[None]] = {}
 
     async def __aenter__(self) -> Self:
@@ -211,7 +213,8 @@ class Fetcher:
             raise
 
     def _subscribe(self, request: BlobRequest, existing: Transfer | None, start: int, stop: int) -> RangeSubscription:
-        readers = self._readers[request.project]
+        share = _share_of(request)
+        readers = self._readers[share]
         if not may_take_more(readers, self._readers.total(), MAX_SUBSCRIPTIONS):
             raise TooManyTransfers(f"{self._readers.total()} requests are already waiting for blobs", request.digest)
 
@@ -219,18 +222,16 @@ class Fetcher:
         is_first_reader = not transfer.subscriptions
         transfer.reader_sources.update(request.sources)
         subscription = transfer.subscribe(start, stop)
-        subscription.on_end = partial(self._on_unsubscribed, transfer, request.project)
-        self._readers[request.project] += 1
+        subscription.on_end = partial(self._on_unsubscribed, transfer, share)
+        self._readers[share] += 1
 
         if existing is None:
             transfer.is_queued = True
             self._queued[request.digest] = transfer
-            self._places[transfer] = self._queue.join(
-                _share_of(request), request.size_bytes, partial(self._on_admitted, transfer)
-            )
+            self._places[transfer] = self._queue.join(share, request.size_bytes, partial(self._on_admitted, transfer))
         elif is_first_reader:
             if transfer not in self._places:
-                self._places[transfer] = self._queue.take(_share_of(request), request.size_bytes)
+                self._places[transfer] = self._queue.take(share, request.size_bytes)
             self._rebalance()
         return subscription
 
@@ -243,11 +244,11 @@ class Fetcher:
         self._start(transfer)
         self._rebalance()
 
-    def _on_unsubscribed(self, transfer: Transfer, project: str) -> None:
+    def _on_unsubscribed(self, transfer: Transfer, share: str) -> None:
         """Drop a queued transfer that has lost its last reader. One that has started continues in the background."""
-        self._readers[project] -= 1
-        if not self._readers[project]:
-            del self._readers[project]
+        self._readers[share] -= 1
+        if not self._readers[share]:
+            del self._readers[share]
         if transfer.subscriptions or transfer not in self._places:
             return
 
@@ -261,7 +262,18 @@ class Fetcher:
     def _leave_queue(self, transfer: Transfer) -> None:
         del self._queued[transfer.blob_request.digest]
         self._queue.leave(self._places.pop(transfer))
-        self._work_source.on_finished(transfer.blob_request.digest, stored=False, tried=False)
+        self._finish(transfer.blob_request.digest, TransferAborted("the readers have left"), tried=False)
+
+    def _finish(self, digest: Digest, failure: Exception | None, *, tried: bool = True) -> None:
+        self._work_source.on_finished(digest, stored=failure is None, tried=tried)
+        for listener in self.listeners:
+            listener(digest, failure)
+
+    def progress_of(self, digests: Collection[Digest]) -> tuple[int, bool]:
+        """Return the bytes that have arrived of these blobs, and whether one of them waits for its turn."""
+        downloads = [transfer.download for digest, transfer in self._transfers.items() if digest in digests]
+        received_bytes = sum(download.pieces.received_bytes for download in downloads if download)
+        return received_bytes, any(digest in self._queued for digest in digests)
 
     def _has_transfer(self, digest: Digest) -> bool:
         return digest in self._transfers or digest in self._queued
@@ -326,7 +338,7 @@ class Fetcher:
         elif not is_planned and len(self._prefetch_queue) < MAX_PREFETCH_QUEUE:
             self._prefetch_queue.appendleft(transfer.blob_request)
         else:
-            self._work_source.on_finished(transfer.blob_request.digest, stored=False)
+            self._finish(transfer.blob_request.digest, TransferAborted("more urgent blobs have displaced the transfer"))
 
     def _remove(self, transfer: Transfer) -> None:
         if self._transfers.get(transfer.blob_request.digest) is transfer:
@@ -422,7 +434,7 @@ class Fetcher:
         if request is None:
             return False
         if self._is_unreachable(request) or not self._is_wanted(request.digest):
-            self._work_source.on_finished(request.digest, stored=False, tried=False)
+            self._finish(request.digest, SourcesUnreachable("the blob is unreachable or not needed"), tried=False)
         elif may_batch and self._add_to_batch(request):
             return True
         elif transfer := self._start_in_background(request):
@@ -479,7 +491,7 @@ class Fetcher:
                 return self._start(self._create(request))
         except SourcesUnreachable as error:
             self._stats.record_failure(request.digest, error)
-        self._work_source.on_finished(request.digest, stored=False)
+        self._finish(request.digest, SourcesUnreachable("no other store is known to have the blob intact"))
         return None
 
     def _rebalance(self) -> None:
@@ -487,8 +499,8 @@ class Fetcher:
         with_readers = [transfer for transfer in self._transfers.values() if transfer.subscriptions]
         idle = self._idle()
         limited = [transfer for transfer in idle if not _is_small_prefetch(transfer)]
-        fast = [transfer for transfer in limited if not _is_small_copy_or_slow(transfer)]
-        slow = [transfer for transfer in limited if _is_small_copy_or_slow(transfer)]
+        fast = [transfer for transfer in limited if not _is_slow(transfer)]
+        slow = [transfer for transfer in limited if _is_slow(transfer)]
         max_slow = BACKGROUND_TRANSFERS if with_readers else 2 * MAX_BACKGROUND_TRANSFERS
         paused = fast[BACKGROUND_TRANSFERS:] + slow[max_slow:]
 
@@ -497,8 +509,7 @@ class Fetcher:
         fair_share = max(1, MAX_TOTAL_REQUESTS // max(1, active_count))
         for transfer in self._transfers.values():
             has_priority = transfer.subscriptions or not with_readers
-            max_requests = MAX_REQUESTS if has_priority else _requests_beside_readers(transfer)
-            transfer.max_requests = min(max_requests, fair_share)
+            transfer.max_requests = min(MAX_REQUESTS if has_priority else BACKGROUND_REQUESTS, fair_share)
             transfer.has_backlog = has_backlog
 
         for transfer in paused:
@@ -506,18 +517,16 @@ class Fetcher:
         self._size_stripes()
 
     def _size_stripes(self) -> None:
-        """Divide the open connections among the small blobs by size. Blobs for clients do not yield to copies."""
-        missing: dict[Transfer, int] = {}
+        """Divide the open connections among the small blobs of pulls, by size."""
+        striped = []
         for transfer in self._transfers.values():
             transfer.stripe_bytes = 0
             if transfer.max_requests and not transfer.has_backlog and transfer.is_latency_bound:
-                missing[transfer] = max(0, transfer.blob_request.size_bytes - transfer.received_bytes)
+                striped.append(transfer)
 
-        all_bytes = sum(missing.values())
-        client_bytes = sum(count for transfer, count in missing.items() if transfer.priority < Priority.POLICY)
+        total_bytes = sum(max(0, transfer.blob_request.size_bytes - transfer.received_bytes) for transfer in striped)
         max_stripes = cache(self._max_stripes)  # Each call reads the state.
-        for transfer in missing:
-            total_bytes = client_bytes if transfer.priority < Priority.POLICY else all_bytes
+        for transfer in striped:
             nearest = min(transfer.blob_request.sources, key=self._source.rtt_seconds)
             transfer.stripe_bytes = stripes.stripe_size(total_bytes, max_stripes(nearest))
 
@@ -536,41 +545,30 @@ class Fetcher:
             if not transfer.already_present:
                 self._results.record(transfer, clock.monotonic() - started_at)
             if not transfer.suspended:
-                self._work_source.on_finished(transfer.blob_request.digest, stored=transfer.failure is None)
+                self._finish(transfer.blob_request.digest, transfer.failure)
         self.start_background()
 
     def _record_batched(self, request: BlobRequest, source: StoreId, seconds: float | None) -> None:
         if seconds is not None:
             self._results.record_batched(request, source, seconds)
-        self._work_source.on_finished(request.digest, stored=True)
+        self._finish(request.digest, None)
 
 
 def _share_of(request: BlobRequest) -> str:
-    """Return the share of a blob in the queue. A push waits for its second copies, so they do not follow the pulls."""
-    is_for_push = request.reason.cause is TransferCause.SECOND_COPY
-    return f"copies:{request.project}" if is_for_push else request.project
+    """Return the share of a blob. All second copies have one share, so they neither follow nor displace the pulls."""
+    return "(copies)" if request.reason.cause is TransferCause.SECOND_COPY else request.project
 
 
 def _queue_of(requests: Iterable[BlobRequest], max_length: int) -> list[BlobRequest]:
     return in_turns(requests, lambda request: request.project)[:max_length]
 
 
-def _requests_beside_readers(transfer: Transfer) -> int:
-    return LEDBAT_REQUESTS if transfer.uses_ledbat else BACKGROUND_REQUESTS
-
-
 def _used_slots(transfers: Collection[Transfer]) -> int:
-    return sum(not _needs_no_slot(transfer) for transfer in transfers)
+    return sum(not (_is_slow(transfer) or _is_small_prefetch(transfer)) for transfer in transfers)
 
 
-def _needs_no_slot(transfer: Transfer) -> bool:
-    return _is_small_copy_or_slow(transfer) or _is_small_prefetch(transfer)
-
-
-def _is_small_copy_or_slow(transfer: Transfer) -> bool:
-    request = transfer.blob_request
-    is_small_copy = request.priority >= Priority.POLICY and request.size_bytes <= SMALL_COPY_BYTES
-    return is_small_copy or clock.monotonic() - transfer.started_at >= SLOW_SECONDS
+def _is_slow(transfer: Transfer) -> bool:
+    return clock.monotonic() - transfer.started_at >= SLOW_SECONDS
 
 
 def _is_small_prefetch(transfer: Transfer) -> bool:

@@ -32,6 +32,11 @@ class TransferProgress:
         self.subscriptions: set[RangeSubscription] = set()
         self.changed = asyncio.Event()
 
+    @property
+    def download_id(self) -> str:
+        """The ID of the download, or "" if there is none."""
+        return self.download.download_id if self.download else ""
+
     def notify(self) -> None:
         """Wake the tasks that are waiting for the progress to change."""
         changed = self.changed

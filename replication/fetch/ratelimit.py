@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -22,9 +21,8 @@ from typing import Protocol
 from consensus.model.names import StoreId
 from consensus.model.policy import BandwidthLimit
 from consensus.system import clock
-from replication.fetch.ledbat import LedbatQueue, LedbatWindow, PathDelay, PullWindow
-from replication.fetch.scheduler import NEAR_SECONDS
 from replication.fetch.sources import Priority
+from replication.peers.link import LinkLimit
 
 SLICES_PER_SECOND = 16  # Each second has at least this many slices, and at most twice as many.
 UNLIMITED = 1 << 62
@@ -56,7 +54,6 @@ class _FixedPriorityConsumer:
 
 
 PASSTHROUGH_CONSUMER = _FixedPriorityConsumer()  # The consumer for pass-through traffic, which has no transfer.
-UPLOAD_PREFETCH_CONSUMER = _FixedPriorityConsumer(Priority.PREFETCH)  # The consumer for upload prefetching.
 
 
 @dataclass(eq=False, slots=True)
@@ -137,24 +134,20 @@ class Bucket:
                 await self._wakeup.wait()
 
 
-class _StoreQueues:
-    """The queues for the traffic from one store that has no limit."""
-
-    def __init__(self) -> None:
-        path = PathDelay()
-        self.background = LedbatQueue(LedbatWindow(path))
-        self.pulls = LedbatQueue(PullWindow(path))
-
-
 class BandwidthLimiter:
     """The bandwidth limits that apply to a node in `region`. There are none until `configure` is called.
 
     `region_of` returns the region of a store, if known. Traffic from an unknown region counts against the limits of
-    every source region.
+    every source region. Traffic to which no bandwidth limit applies uses the limit that `link_of` returns, if any.
     """
 
-    def __init__(self, region: str = "", region_of: Callable[[StoreId], str | None] = lambda _: None) -> None:
-        self._queues: defaultdict[StoreId, _StoreQueues] = defaultdict(_StoreQueues)
+    def __init__(
+        self,
+        region: str = "",
+        region_of: Callable[[StoreId], str | None] = lambda _: None,
+        link_of: Callable[[StoreId], LinkLimit | None] = lambda _: None,
+    ) -> None:
+        self.link_of = link_of
         self._region = region
         self._region_of = region_of
         self._buckets: dict[BandwidthLimit, Bucket] = {}
@@ -180,27 +173,13 @@ class BandwidthLimiter:
     def _slice_bytes(self, consumer: BandwidthConsumer, store: StoreId) -> int:
         return min((bucket.slice_bytes for bucket in self._buckets_for(consumer, store)), default=UNLIMITED)
 
-    def ledbat_queue(self, consumer: BandwidthConsumer, store: StoreId, rtt_seconds: float) -> LedbatQueue | None:
-        """Return the LEDBAT queue for the store, or None if the consumer is not restricted to spare capacity.
+    def request_bytes(self, consumer: BandwidthConsumer, store: StoreId, parallel: int) -> int:
+        """Return the size for one of the consumer's `parallel` requests to a store."""
+        link = self._link(consumer, store)
+        return link.request_bytes(parallel) if link else self._slice_bytes(consumer, store)
 
-        LEDBAT is used for traffic from a distant store for which no reader is waiting, and to which no limit applies.
-        """
-        is_background = consumer.priority is not Priority.ON_DEMAND
-        if is_background and self._needs_window(consumer, store, rtt_seconds):
-            return self._queues[store].background
-        return None
-
-    def pull_queue(self, consumer: BandwidthConsumer, store: StoreId, rtt_seconds: float) -> LedbatQueue | None:
-        """Return the queue for the traffic that clients wait for, or None if the store is near or a limit applies."""
-        return self._queues[store].pulls if self._needs_window(consumer, store, rtt_seconds) else None
-
-    def _needs_window(self, consumer: BandwidthConsumer, store: StoreId, rtt_seconds: float) -> bool:
-        return rtt_seconds >= NEAR_SECONDS and self.max_slice_bytes(consumer, store) == UNLIMITED
-
-    def admit_urgent(self) -> None:
-        """Release the requests that wait in a LEDBAT queue although their blob has a reader now."""
-        for queues in self._queues.values():
-            queues.background.admit()
+    def _link(self, consumer: BandwidthConsumer, store: StoreId) -> LinkLimit | None:
+        return self.link_of(store) if self._slice_bytes(consumer, store) == UNLIMITED else None
 
     async def acquire(self, consumer: BandwidthConsumer, store: StoreId, count: int) -> None:
         """Wait until `count` bytes may be requested from the store."""
@@ -214,15 +193,16 @@ class BandwidthLimiter:
 
     @asynccontextmanager
     async def reserve(
-        self, consumer: BandwidthConsumer, store: StoreId, count: int, queue: LedbatQueue | None
-    ) -> AsyncIterator[Callable[[], None]]:
-        """Wait in the queue, or for the limits if there is none. The block is as for `LedbatQueue.reserve`."""
-        if queue:
-            async with queue.reserve(count) as on_response:
-                yield on_response
+        self, consumer: BandwidthConsumer, store: StoreId, count: int, on_wait: Callable[[], None] = lambda: None
+    ) -> AsyncIterator[None]:
+        """Wait until the block may request `count` bytes. `on_wait` is called first, unless the link has room."""
+        if count and (link := self._link(consumer, store)):
+            async with link.reserve(count, lambda: consumer.priority, on_wait):
+                yield
         else:
+            on_wait()
             await self.acquire(consumer, store, count)
-            yield lambda: None
+            yield
 
     def _buckets_for(self, consumer: BandwidthConsumer, store: StoreId) -> Iterator[Bucket]:
         """Yield the buckets that limit the consumer's traffic from the store to this node."""

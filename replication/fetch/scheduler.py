@@ -28,12 +28,11 @@ from enum import StrEnum
 
 from consensus.model.names import StoreId
 from consensus.system.backoff import backoff_seconds
-from replication.peers.directory import PeerBlobNotFound, PeerBusy, PeerError, PeerProtocolError
+from replication.peers.directory import NEAR_SECONDS, PeerBlobNotFound, PeerBusy, PeerError, PeerProtocolError
 from replication.pieces import Pieces
 
 MAX_REQUESTS = 16  # With fewer, a high-latency link fills more slowly and each lost packet costs more throughput.
 NEAR_REQUESTS = 4  # Enough when the nearest source is within NEAR_SECONDS, and uses less memory.
-NEAR_SECONDS = 0.005
 # Extra requests for pieces that a reader is waiting for, or to replace requests that are about to finish. Also the
 # number of pieces that can be hedged at once.
 URGENT_REQUESTS = 4

@@ -12,7 +12,8 @@ TransferError
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Collection, Iterable
+import logging
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
@@ -27,6 +28,9 @@ from replication.peers.messages import NO_REASON, TransferReason
 
 LOOKUP_SECONDS = 0.25  # The time between the first two lookups of a blob's advertised sources. It then doubles.
 MAX_LOOKUP_SECONDS = 2.0
+MAX_MESSAGE_PARTS_BYTES = 256 * 1024
+
+log = logging.getLogger(__name__)
 
 
 class AdvertisedSources:
@@ -196,6 +200,18 @@ class BlobRequest:
         return replace(self, sources=tuple(dict.fromkeys((*self.sources, *stores))))
 
 
+def message_batches(requests: Iterable[BlobRequest]) -> Iterator[list[BlobRequest]]:
+    """Divide requests into batches with at most twice MAX_MESSAGE_PARTS_BYTES of part digests each."""
+    batch: list[BlobRequest] = []
+    for request in requests:
+        batch.append(request)
+        if sum(len(entry.parts) for entry in batch) >= MAX_MESSAGE_PARTS_BYTES:
+            yield batch
+            batch = []
+    if batch:
+        yield batch
+
+
 def require_size(stream: RangeResponse, size_bytes: int) -> None:
     """Check that the source reports the expected size for the blob.
 
@@ -220,7 +236,9 @@ class SourceBlocklist:
         self._blocked_until: dict[tuple[StoreId, Digest], float] = {}
 
     def block(self, digest: Digest, bad_sources: Collection[StoreId], now: float) -> None:
-        """Block `bad_sources` as sources of this blob."""
+        """Log `bad_sources`, if there are any, and block them as sources of this blob."""
+        if bad_sources:
+            log.warning("peer_digest_mismatch", extra={"digest": str(digest), "stores": sorted(bad_sources)})
         self._blocked_until.update(((store, digest), now + BLOCK_SECONDS) for store in bad_sources)
         self._expire(now)
 

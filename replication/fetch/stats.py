@@ -151,7 +151,9 @@ class FetchStats:
             digest=str(transfer.blob_request.digest),
             size_bytes=transfer.blob_request.size_bytes,
             received_bytes=transfer.download.pieces.received_bytes if transfer.download else 0,
-            verified_bytes=transfer.hashed_bytes,
+            verified_bytes=max(
+                transfer.hashed_bytes, transfer.download.pieces.verified_bytes if transfer.download else 0
+            ),
             bytes_per_second=round(self._meters[transfer.blob_request.digest].rate, 1),
             seconds=round(clock.monotonic() - transfer.started_at, 3),
             readers=len(transfer.subscriptions),

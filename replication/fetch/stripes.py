@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
@@ -19,6 +19,7 @@ from replication.fetch.sources import BlobRequest, BlobSource, require_size
 from replication.peers.directory import PeerProtocolError, PeerUnreachable
 
 MIN_STRIPE_BYTES = 12 * 1024  # Fits in the initial window, together with the HTTP headers.
+MAX_STRIPES = 32
 MAX_BLOB_BYTES = 4 * 1024 * 1024  # A larger blob is spread over several connections by its spans.
 MAX_TOTAL_BYTES = 8 * 1024 * 1024  # Limits the memory for stripes that arrive out of order.
 
@@ -55,17 +56,12 @@ class StripedRange:
         self._changed = asyncio.Event()
 
     @asynccontextmanager
-    async def open(
-        self, source: BlobSource, store: StoreId, on_response: Callable[[], None] = lambda: None
-    ) -> AsyncIterator[StripedRange]:
+    async def open(self, source: BlobSource, store: StoreId) -> AsyncIterator[StripedRange]:
         """Request all stripes from `store`, and cancel those that are unfinished when the block ends.
 
         `chunks` yields the bytes in order. If a stripe fails, it raises PeerError after all bytes before the failure.
-        `on_response` is called when the response for a stripe starts to arrive.
         """
-        self._tasks = [
-            asyncio.create_task(self._receive(source, store, stripe, on_response)) for stripe in self._stripes
-        ]
+        self._tasks = [asyncio.create_task(self._receive(source, store, stripe)) for stripe in self._stripes]
         try:
             yield self
         finally:
@@ -73,13 +69,10 @@ class StripedRange:
                 task.cancel()
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    async def _receive(
-        self, source: BlobSource, store: StoreId, stripe: _Stripe, on_response: Callable[[], None]
-    ) -> None:
+    async def _receive(self, source: BlobSource, store: StoreId, stripe: _Stripe) -> None:
         missing_bytes = stripe.stop - stripe.start
         try:
             async with source.stream_blob(store, self._digest, stripe.start, stripe.stop, self._reason) as stream:
-                on_response()
                 require_size(stream, self.size_bytes)
                 async for chunk in stream.chunks:
                     missing_bytes -= len(chunk)

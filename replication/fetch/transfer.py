@@ -24,14 +24,15 @@ import asyncio
 import math
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 from consensus.model import parts
 from consensus.model.names import StoreId
 from consensus.system import clock
 from consensus.system.coalesce import result_of
-from replication.fetch import ledbat, stripes
+from replication.fetch import stripes
 from replication.fetch.chunks import Matches
 from replication.fetch.delta import Delta, DeltaContext, DeltaFailed
 from replication.fetch.outcomes import BytesBySource
@@ -53,6 +54,7 @@ from replication.fetch.sources import (
     require_size,
 )
 from replication.peers.directory import DISTANT_SECONDS, PeerError, PeerProtocolError, PeerUnreachable
+from replication.peers.messages import TransferCause
 from replication.stores import (
     BlobNotFound,
     BlobStore,
@@ -72,12 +74,11 @@ POLL_SECONDS = 0.25  # The time between two checks for slow requests.
 
 
 class _Slice(NamedTuple):
-    """The end of the range to request next. `on_response` measures the latency, if a window applies."""
+    """The end of the range to request next."""
 
     stop: int
     stripe_bytes: int
     matches: Matches
-    on_response: Callable[[], None] = lambda: None
 
 
 class Transfer(TransferProgress):
@@ -148,15 +149,11 @@ class Transfer(TransferProgress):
         return Priority.ON_DEMAND if self.subscriptions else self.blob_request.priority
 
     @property
-    def uses_ledbat(self) -> bool:
-        """Whether the transfer is restricted to spare capacity for all of its sources."""
-        return bool(self.blob_request.sources) and all(map(self._ledbat_queue, self.blob_request.sources))
-
-    @property
     def is_latency_bound(self) -> bool:
-        """Whether the blob is so small, and its sources so distant, that slow start takes most of the time."""
+        """Whether a pull's blob is so small, and its sources so distant, that slow start takes most of the time."""
         request = self.blob_request
-        if request.size_bytes > stripes.MAX_BLOB_BYTES or self.priority is Priority.REPAIR or self.uses_ledbat:
+        is_for_pull = self.priority <= Priority.PREFETCH and request.reason.cause is not TransferCause.SECOND_COPY
+        if request.size_bytes > stripes.MAX_BLOB_BYTES or not is_for_pull:
             return False
         rtt_seconds = min(map(self._source.rtt_seconds, request.sources), default=0.0)
         return DISTANT_SECONDS <= rtt_seconds < math.inf
@@ -190,7 +187,6 @@ class Transfer(TransferProgress):
         subscription = RangeSubscription(self, start, stop)
         self.subscriptions.add(subscription)
         self._wakeup.set()
-        self._limiter.admit_urgent()
         return subscription
 
     async def _fetch(self, blobs: BlobStore, downloads: DownloadStore) -> None:
@@ -274,8 +270,6 @@ class Transfer(TransferProgress):
         size_bytes = self.blob_request.size_bytes
         uses_spans = not (scheduler.has_near_source or self.stripe_bytes)
         span_bytes = SPAN_BYTES if uses_spans else download.pieces.piece_bytes
-        if self.uses_ledbat and not self.has_backlog:
-            span_bytes = min(span_bytes, ledbat.span_bytes(size_bytes))
         span_bytes = min(span_bytes, self._limiter.max_slice_bytes(self, *self.blob_request.sources))
 
         min_span_bytes = 1 << (size_bytes // MAX_SPANS).bit_length()
@@ -368,7 +362,7 @@ class Transfer(TransferProgress):
             self._wakeup.set()
 
     async def _receive_span(self, download: Download, scheduler: RangeScheduler, request: RangeRequest) -> None:
-        """Receive the request's span, one slice at a time if a bandwidth limit or a window applies."""
+        """Receive the request's span, one slice at a time if a limit applies."""
         span_stop = download.spans.stop(request.piece)
         may_stripe = request.piece not in self._striped_spans  # The stripes may have caused the failure.
         stripe_count = 1
@@ -387,28 +381,16 @@ class Transfer(TransferProgress):
     ) -> AsyncIterator[_Slice]:
         """Wait until the next slice of the span may be requested. Bytes from a base need no bandwidth."""
         matches = self._delta.matches
-        missing_bytes = matches.gap_bytes(request.position, span_stop)
-        background = self._ledbat_queue(request.source)
-        queue = background or self._limiter.pull_queue(self, request.source, self._source.rtt_seconds(request.source))
-        if queue is None or not missing_bytes:
-            count = min(missing_bytes, self._limiter.max_slice_bytes(self, request.source))
-            scheduler.pause(request)
-            await self._limiter.acquire(self, request.source, count)
-            stop = matches.stop_after(request.position, span_stop, count)
-            yield _Slice(stop, self.stripe_bytes if stripe_count > 1 else 0, matches)
-            return
+        parallel = len(self._requests) if stripe_count == 1 else stripes.MAX_STRIPES // stripe_count
+        slice_bytes = self._limiter.request_bytes(self, request.source, parallel)
+        count = min(matches.gap_bytes(request.position, span_stop), slice_bytes)
 
-        slice_bytes = queue.window.slice_bytes
-        if matches.total_bytes or not background:  # The gaps may lie in too few spans to fill the window otherwise.
-            slice_bytes = queue.share_bytes(len(self._requests), stripe_count)
-        count = min(missing_bytes, slice_bytes)
-        if queue.must_wait(count):  # Otherwise the timeouts keep running, so that a slow source is detected.
-            scheduler.pause(request)
-        async with queue.reserve(count, is_urgent=lambda: bool(background and self.subscriptions)) as on_response:
-            stop = matches.stop_after(request.position, span_stop, count)
-            # Stripes only shorten slow start. On a congested path, their many requests would add to the load.
-            stripe_bytes = 0 if queue.is_congested else stripes.stripe_size(count, stripe_count)
-            yield _Slice(stop, stripe_bytes, matches, on_response)
+        # Without a wait the timeouts keep running, so that a slow source is detected.
+        async with self._limiter.reserve(self, request.source, count, partial(scheduler.pause, request)):
+            # Stripes only shorten slow start. On a congested link, their many requests would add to the load.
+            link = self._limiter.link_of(request.source)
+            stripe_bytes = 0 if link and link.is_congested else stripes.stripe_size(count, stripe_count)
+            yield _Slice(matches.stop_after(request.position, span_stop, count), stripe_bytes, matches)
 
     async def _receive_slice(
         self, download: Download, scheduler: RangeScheduler, request: RangeRequest, next_slice: _Slice
@@ -440,33 +422,15 @@ class Transfer(TransferProgress):
         if request.position < stop:
             raise PeerUnreachable("the source ended the response early")
 
-    @asynccontextmanager
-    async def _open(self, request: RangeRequest, next_slice: _Slice) -> AsyncIterator[RangeResponse]:
-        """Send the request, and report the start of each response."""
+    def _open(self, request: RangeRequest, next_slice: _Slice) -> AbstractAsyncContextManager[RangeResponse]:
         blob = self.blob_request
+        start = request.position
         stop = next_slice.stop
-        if any(next_slice.matches.within(request.position, stop)):
-            span = range(request.position, stop)
-            async with self._delta.open(request.source, span, next_slice.matches, next_slice.on_response) as stream:
-                yield stream
-        elif 0 < next_slice.stripe_bytes < stop - request.position:
-            striped = stripes.StripedRange(blob, request.position, stop, next_slice.stripe_bytes)
-            async with striped.open(self._source, request.source, next_slice.on_response):
-                yield striped
-        else:
-            async with self._source.stream_blob(
-                request.source, blob.digest, request.position, stop, blob.reason
-            ) as stream:
-                next_slice.on_response()
-                yield stream
-
-    def _ledbat_queue(self, store: StoreId) -> ledbat.LedbatQueue | None:
-        """Return the background queue for the store. A prefetch does not use it if it is small, or part of a pull."""
-        request = self.blob_request
-        is_part_of_pull = request.is_for_cache and not self.was_requested
-        if request.priority is Priority.PREFETCH and (is_part_of_pull or request.size_bytes <= stripes.MAX_BLOB_BYTES):
-            return None
-        return self._limiter.ledbat_queue(self, store, self._source.rtt_seconds(store))
+        if any(next_slice.matches.within(start, stop)):
+            return self._delta.open(request.source, range(start, stop), next_slice.matches)
+        if 0 < next_slice.stripe_bytes < stop - start:
+            return stripes.StripedRange(blob, start, stop, next_slice.stripe_bytes).open(self._source, request.source)
+        return self._source.stream_blob(request.source, blob.digest, start, stop, blob.reason)
 
     def _cancellation_cause(self, scheduler: RangeScheduler, request: RangeRequest) -> FailureCause | None:
         if request.source in self.bad_sources:
@@ -560,7 +524,7 @@ class Transfer(TransferProgress):
                 self._wakeup.set()
 
     async def _hash_prefix(self, download: Download) -> None:
-        """Hash the contiguous prefix of the blob while the rest is downloading."""
+        """Hash the contiguous prefix while the rest is downloading, unless readers of verified parts need the CPU."""
         try:
             hashed = 0
             size_bytes = self.blob_request.size_bytes
@@ -568,7 +532,8 @@ class Transfer(TransferProgress):
                 changed = self.changed
                 pieces = download.pieces
                 extent = pieces.verified_extent(hashed) if pieces.verifiable else pieces.received_extent(hashed)
-                if extent - hashed >= HASH_BYTES or extent == size_bytes:
+                yields = pieces.verifiable and any(reader.limit < reader.stop for reader in self.subscriptions)
+                if (extent - hashed >= HASH_BYTES and not yields) or extent == size_bytes:
                     hashed = self.hashed_bytes = await download.hash_up_to(min(extent, hashed + MAX_HASH_BYTES))
                 else:
                     await changed.wait()

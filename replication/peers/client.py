@@ -7,17 +7,17 @@ of connections is bounded. The errors are listed in `replication.peers.directory
 from __future__ import annotations
 
 import asyncio
+import io
 import math
 import os
 import socket
 import ssl
 from collections import defaultdict, deque
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
-from itertools import count
 from typing import Any
 
 import aiohttp
@@ -31,6 +31,7 @@ from consensus.system.timeouts import timeout_in_steps
 from consensus.transport.faults import CUT, LinkDelay, no_delay
 from replication.peers.directory import (
     DISTANT_SECONDS,
+    NEAR_SECONDS,
     PeerBlobDenied,
     PeerBlobNotFound,
     PeerBusy,
@@ -41,17 +42,14 @@ from replication.peers.directory import (
     PeerUnreachable,
     UploadEnded,
 )
+from replication.peers.link import LinkLimit
 from replication.peers.messages import (
     BLOB_BATCH_PATH,
-    BLOB_OMITTED,
-    BLOB_SENT,
     FAULTS_PATH,
     NO_REASON,
     RECIPIENT_HEADER,
     REGION_HEADER,
     SIZE_HEADER,
-    UPLOAD_PREFETCH_BLOCK_BYTES,
-    UPLOAD_PREFETCH_STREAMS,
     WRONG_RECIPIENT,
     BatchedBlob,
     BlobBatchRequest,
@@ -60,7 +58,7 @@ from replication.peers.messages import (
     RemoteUpload,
     TransferReason,
 )
-from replication.peers.pool import MAX_HANDSHAKES, PeerConnector
+from replication.peers.pool import MAX_HANDSHAKES, PeerConnector, last_connection, round_trips_of
 
 MAX_CONNECTIONS = 1024
 MAX_RESPONSE_BYTES = 256 * 1024
@@ -161,6 +159,7 @@ class PeerClient:
         self._rtt_seconds: dict[str, float] = {}  # The duration of the fastest request of the last round of probes.
         self._earlier_rtt_seconds = defaultdict[str, deque[float]](partial(deque, maxlen=REMEMBERED_ROUNDS))
         self._responded_at: dict[str, float] = {}
+        self.links = defaultdict[str, LinkLimit](LinkLimit)  # By member.
         self._fastest_seconds: dict[str, float] = {}  # The least of those.
         self._kernel_rtt_seconds: dict[str, float] = {}
         # The members to which connections for stripes are kept open, with the kernel's round-trip time in seconds.
@@ -206,9 +205,7 @@ class PeerClient:
         Several members may share a store. If a member fails, or the request is cancelled after a long wait for its
         response, the member is removed from the directory so that the next request can go to a healthy one.
         """
-        member = await self.directory.find_by_store(store)
-        if member is None:
-            raise PeerUnreachable(f"no reachable member has store {store}")
+        member = await self._member_with(store)
 
         headers = [("range", f"bytes={start}-{stop - 1}"), (REGION_HEADER, self._region), *reason.headers]
         path = f"{BLOBS_PATH}/{digest}"
@@ -235,47 +232,45 @@ class PeerClient:
                 self.directory.invalidate(member)
             raise
 
-    @asynccontextmanager
-    async def stream_batch(
-        self, store: StoreId, blobs: Sequence[BatchedBlob]
-    ) -> AsyncIterator[AsyncIterator[bytes | None]]:
+    async def stream_batch(self, store: StoreId, blobs: Sequence[BatchedBlob]) -> AsyncIterator[bytes]:
         """Request several whole blobs at once. This implements `replication.fetch.batches.BatchSource`."""
+        body = msgspec.json.encode(BlobBatchRequest(tuple(blobs)))
+        missing_bytes = sum(1 + blob.size_bytes for blob in blobs)
+        async with self.stream(store, BLOB_BATCH_PATH, 200, body=body) as response:
+            async for chunk in self._chunks(await self._member_with(store), response):
+                missing_bytes -= len(chunk)
+                if missing_bytes < 0:
+                    raise PeerProtocolError("the source sent more bytes than were requested")
+                yield chunk
+
+    async def stream_lines(self, member: str, path: str, body: bytes) -> AsyncGenerator[bytes]:
+        """Send a POST of `body`, and yield each line of the response when it arrives. The caller limits the time."""
+        options = {"data": io.BytesIO(body), "headers": [(REGION_HEADER, self._region)], "timeout": _timeout(None)}
+        async with self._send(member, "POST", path, **options) as response:
+            if response.status != 200:
+                raise PeerProtocolError(f"{member} responded with HTTP status {response.status}")
+            rest = b""
+            async for chunk in self._chunks(member, response):
+                *lines, rest = (rest + chunk).split(b"\n")
+                if len(rest) > MAX_RESPONSE_BYTES:
+                    raise PeerProtocolError(f"a line from member {member} is larger than {MAX_RESPONSE_BYTES} bytes")
+                for line in lines:
+                    yield line
+        if rest:
+            yield rest
+
+    async def _member_with(self, store: StoreId) -> str:
         member = await self.directory.find_by_store(store)
         if member is None:
             raise PeerUnreachable(f"no reachable member has store {store}")
-
-        options = {
-            "data": msgspec.json.encode(BlobBatchRequest(tuple(blobs))),
-            "headers": [(REGION_HEADER, self._region)],
-            "timeout": _timeout(STALL_SECONDS),
-        }
-        async with self._send(member, "POST", BLOB_BATCH_PATH, **options) as response:
-            if response.status != 200:
-                raise PeerProtocolError(f"member {member} returned HTTP status {response.status} for a batch of blobs")
-            async with aclosing(self._batch_contents(member, response, blobs)) as contents:
-                yield contents
-
-    async def _batch_contents(
-        self, member: str, response: aiohttp.ClientResponse, blobs: Sequence[BatchedBlob]
-    ) -> AsyncGenerator[bytes | None]:
-        with self._translate_errors(member):
-            for blob in blobs:
-                marker = await response.content.readexactly(1)
-                if marker not in (BLOB_SENT, BLOB_OMITTED):
-                    raise PeerProtocolError(f"member {member} sent an invalid batch of blobs")
-                content = await response.content.readexactly(blob.size_bytes) if marker == BLOB_SENT else None
-                self._check_link(member, BLOB_BATCH_PATH)
-                yield content
-            await response.content.read(1)  # The connection can be reused only after the end of the response.
+        return member
 
     @asynccontextmanager
     async def stream(
         self, store: StoreId, path: str, status: int, *, headers: Sequence[tuple[str, str]] = (), body: bytes = b""
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         """Send a GET, or a POST of `body`, and yield the response if it has `status`. Failed reads raise PeerError."""
-        member = await self.directory.find_by_store(store)
-        if member is None:
-            raise PeerUnreachable(f"no reachable member has store {store}")
+        member = await self._member_with(store)
 
         options = {"data": body or None, "headers": [*headers, (REGION_HEADER, self._region)]}
         method = "POST" if body else "GET"
@@ -285,68 +280,34 @@ class PeerClient:
             with self._translate_errors(member):
                 yield response
 
-    @asynccontextmanager
-    async def stream_upload(
-        self, remote_upload: RemoteUpload, start: int, stop: int | None = None
-    ) -> AsyncIterator[AsyncIterator[bytes]]:
-        """Stream another member's in-progress upload from `start`, up to `stop` if that is given.
-
-        Without `stop`, the data is striped in blocks across UPLOAD_PREFETCH_STREAMS connections, because TCP can take
-        many seconds to ramp a single connection up to the speed of the pushing client. This implements
-        `replication.durability.upload_prefetch.UploadSource`.
-        """
-        async with AsyncExitStack() as stack:
-            if stop is not None:
-                response = await stack.enter_async_context(self._request_upload(remote_upload, start, str(stop - 1)))
-                yield self._chunks(remote_upload.member, response)
-            else:
-                first = await stack.enter_async_context(self._request_upload(remote_upload, start))
-                yield self._merge_streams(remote_upload, start, [first.content], stack)
+    async def read_upload(self, remote_upload: RemoteUpload, start: int, stop: int) -> bytes:
+        """Return the bytes from `start` to `stop` (exclusive) of an in-progress upload, or fewer if it lacks them."""
+        async with self._request_upload(remote_upload, "GET", f"{start}-{stop - 1}") as response:
+            return await self._read_body(remote_upload.member, response, stop - start)
 
     async def upload_size(self, remote_upload: RemoteUpload, min_bytes: int) -> int:
         """Return the current size of an in-progress upload. The member waits briefly for it to reach `min_bytes`."""
-        async with self._request_upload(remote_upload, min_bytes - 1, method="HEAD") as response:
+        async with self._request_upload(remote_upload, "HEAD", f"{min_bytes - 1}-{min_bytes - 1}") as response:
             size = response.headers.get(SIZE_HEADER, "")
         if not _is_size(size):
             raise PeerProtocolError(f"member {remote_upload.member} did not return a valid size for the upload")
         return int(size)
 
-    async def _merge_streams(
-        self, remote_upload: RemoteUpload, start: int, streams: list[aiohttp.StreamReader], stack: AsyncExitStack
-    ) -> AsyncIterator[bytes]:
-        with self._translate_errors(remote_upload.member):
-            for block in count():
-                if block == len(streams) and block < UPLOAD_PREFETCH_STREAMS:
-                    opening = self._request_upload(remote_upload, start, stream_index=block)
-                    response = await stack.enter_async_context(opening)
-                    streams.append(response.content)
-
-                remaining = UPLOAD_PREFETCH_BLOCK_BYTES
-                while remaining:
-                    chunk = await streams[block % UPLOAD_PREFETCH_STREAMS].read(remaining)
-                    if not chunk:
-                        return
-                    self._check_link(remote_upload.member, UPLOADS_PATH)
-                    yield chunk
-                    remaining -= len(chunk)
-
     @asynccontextmanager
     async def _request_upload(
-        self, remote_upload: RemoteUpload, start: int, last: str = "", *, stream_index: int = 0, method: str = "GET"
+        self, remote_upload: RemoteUpload, method: str, span: str
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         reason = TransferReason(remote_upload.cause, remote_upload.repository)
-        headers = [("range", f"bytes={start}-{last}"), (REGION_HEADER, self._region), *reason.headers]
-        path = f"{UPLOADS_PATH}/{remote_upload.token}?repository={remote_upload.repository}&stream={stream_index}"
+        headers = [("range", f"bytes={span}"), (REGION_HEADER, self._region), *reason.headers]
+        path = f"{UPLOADS_PATH}/{remote_upload.token}?repository={remote_upload.repository}"
         timeout = _timeout(STALL_SECONDS)
         async with self._send(remote_upload.member, method, path, headers=headers, timeout=timeout) as response:
             if response.status == 404:
                 raise UploadEnded(f"the upload no longer exists on member {remote_upload.member}")
             if response.status >= 500:
                 raise PeerUnreachable(f"member {remote_upload.member} returned HTTP status {response.status}")
-            if response.status != 204 and not response.headers.get("content-range", "").startswith(f"bytes {start}-"):
-                raise PeerProtocolError(
-                    f"unexpected response (status {response.status}) to an upload read from byte {start}"
-                )
+            if response.status not in (204, 206):
+                raise PeerProtocolError(f"unexpected response (status {response.status}) to an upload read of {span}")
             yield response
 
     async def store_of(self, member: str) -> StoreId | None:
@@ -370,6 +331,11 @@ class PeerClient:
         is_hidden = fastest_seconds >= PROXIED_SECONDS or not kernel_seconds or self._link_delay(member) > 0
         return request_seconds if is_hidden or request_seconds == math.inf else kernel_seconds
 
+    def link_of(self, store: StoreId) -> LinkLimit | None:
+        """Return the limit for the traffic from a store, or None if the store is near or unknown."""
+        identity = self.directory.last_identity(store)
+        return self.links[identity.member] if identity and self.rtt_seconds(store) >= NEAR_SECONDS else None
+
     def request_seconds(self, store: StoreId) -> float:
         """Return the last measured duration of a request to the store's member, or infinity if it is unknown."""
         return self._rtt_seconds.get(self.directory.find_cached_by_store(store) or "", math.inf)
@@ -385,7 +351,8 @@ class PeerClient:
 
     def region_of(self, store: StoreId) -> str | None:
         """Return the region of the store, or None if no member has reported that store."""
-        return self.directory.region_of(store)
+        identity = self.directory.last_identity(store)
+        return identity.region if identity else None
 
     def max_stripes(self, store: StoreId) -> int:
         """Return the number of concurrent requests into which the small blobs from a store may be divided.
@@ -509,6 +476,7 @@ class PeerClient:
         with self._translate_errors(member):
             response = await self._session.request(method, url, server_hostname=name, allow_redirects=False, **options)
         self._responded_at[member] = clock.monotonic()
+        self._record_round_trip(member, has_body=bool(options.get("data")))
         try:
             if response.status == HTTPStatus.MISDIRECTED_REQUEST:
                 self.directory.invalidate(member)
@@ -516,6 +484,17 @@ class PeerClient:
             yield response
         finally:
             response.close()  # If the response was read to its end, this leaves the connection open for reuse.
+
+    def _record_round_trip(self, member: str, *, has_body: bool) -> None:
+        """Pass the round trip of the request that has just been answered to the limit of its link.
+
+        A request without a body is one segment, which moves the smoothed time by only an eighth (RFC 6298, section 2).
+        """
+        transport, before = last_connection.get()
+        if before and (after := round_trips_of(transport)):
+            latest = after.smoothed if has_body else before.smoothed + 8 * (after.smoothed - before.smoothed)
+            delay = self._link_delay(member)
+            self.links[member].record_round_trip(latest + delay, after.lowest + delay)
 
     async def _chunks(self, member: str, response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
         with self._translate_errors(member):
@@ -537,12 +516,13 @@ class PeerClient:
             raise PeerUnreachable(f"{member}: the link is cut, because a drill isolates the calling member")
         return delay
 
-    async def _read_body(self, member: str, response: aiohttp.ClientResponse) -> bytes:
+    async def _read_body(self, member: str, response: aiohttp.ClientResponse, max_bytes: int = 0) -> bytes:
+        max_bytes = max_bytes or MAX_RESPONSE_BYTES
         body = bytearray()
         async for chunk in self._chunks(member, response):
             body += chunk
-            if len(body) > MAX_RESPONSE_BYTES:
-                raise PeerProtocolError(f"the response from member {member} is larger than {MAX_RESPONSE_BYTES} bytes")
+            if len(body) > max_bytes:
+                raise PeerProtocolError(f"the response from member {member} is larger than {max_bytes} bytes")
         return bytes(body)
 
     @contextmanager
@@ -556,7 +536,7 @@ class PeerClient:
             raise PeerUnreachable(f"{member}: {_describe(error)}"[:300]) from error
 
 
-def _timeout(stall_seconds: float) -> aiohttp.ClientTimeout:
+def _timeout(stall_seconds: float | None) -> aiohttp.ClientTimeout:
     return aiohttp.ClientTimeout(connect=CONNECT_SECONDS, sock_connect=CONNECT_SECONDS, sock_read=stall_seconds)
 
 

@@ -23,6 +23,7 @@ from consensus.system import clock
 
 MIN_REFRESH_SECONDS = 1.0
 SLOW_SECONDS = 20.0  # A member whose identity requests have timed out for this long counts as gone, and not as slow.
+NEAR_SECONDS = 0.005  # Below this round-trip time, a few requests fill the link, and it needs no limit.
 DISTANT_SECONDS = 0.025  # From this round-trip time on, slow start costs more than the extra requests for stripes.
 
 log = logging.getLogger(__name__)
@@ -123,12 +124,9 @@ class PeerDirectory:
         """Return a member that uses this store according to the cache, without sending any request."""
         return self._find_cached(lambda identity: identity.store_id == store_id)
 
-    def region_of(self, store_id: StoreId) -> str | None:
-        """Return the store's region, or None if no member has reported that store.
-
-        Invalidated identities count too, because a member that failed to respond has not changed region.
-        """
-        return next((identity.region for identity in self.last_known.values() if identity.store_id == store_id), None)
+    def last_identity(self, store_id: StoreId) -> PeerIdentity | None:
+        """Return the identity of a member that has reported the store, even if it has failed since, or None."""
+        return next((identity for identity in self.last_known.values() if identity.store_id == store_id), None)
 
     def update(self, identity: PeerIdentity) -> None:
         """Cache an identity that a member has just reported.

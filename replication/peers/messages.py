@@ -11,6 +11,7 @@ from typing import Annotated, Protocol
 import msgspec
 
 from consensus.errors import DECODE_ERRORS
+from consensus.model.names import Digest
 from consensus.model.projects import project_of
 
 FAULTS_PATH = "/meridian/peer/v1/faults/"  # The faults of drills do not affect the calls below this path.
@@ -19,13 +20,11 @@ RECIPIENT_HEADER = "meridian-recipient"  # The qualified id of the member for wh
 WRONG_RECIPIENT = "the node at this address is in another cluster, or is still joining"
 REASON_HEADER = "meridian-reason"  # The TransferReason of a request for blob data, as JSON.
 SIZE_HEADER = "meridian-size"  # The number of bytes that an upload has received so far.
-UPLOAD_PREFETCH_STREAMS = 4  # The number of parallel connections over which an upload is prefetched.
-UPLOAD_PREFETCH_BLOCK_BYTES = 128 * 1024  # The size of the blocks that are sent round-robin over those connections.
 
 BLOB_BATCH_PATH = "/meridian/peer/v1/blob-batches"
 MAX_BATCH_BLOBS = 64
 MAX_BATCHED_BLOB_BYTES = 1024 * 1024
-BLOB_SENT = b"\x01"  # In the response to a batch, this precedes the content of a blob.
+BLOB_SENT = b"\x01"  # In the body of a batch, this precedes the content of a blob.
 BLOB_OMITTED = b"\x00"  # This replaces a blob that cannot be sent. A request for that blob alone returns the reason.
 
 _Name = Annotated[str, msgspec.Meta(pattern=r"^[ -~]{0,255}\Z")]
@@ -86,18 +85,35 @@ MAX_AVERAGE_CHUNK_BYTES = 1024 * 1024
 
 
 class BatchedBlob(msgspec.Struct, frozen=True, array_like=True):
-    """One item of a batch, which is a request for several whole blobs. `project` is that of the reason."""
+    """One item of a batch, in which several whole blobs travel. `project` is that of the reason."""
 
     digest: Annotated[str, msgspec.Meta(max_length=160)]
     size_bytes: Annotated[int, msgspec.Meta(ge=0, le=MAX_BATCHED_BLOB_BYTES)]
     project: _Name = ""
-    reason: TransferReason | None = None
+    reason: TransferReason = NO_REASON
+
+    @classmethod
+    def of(cls, digest: Digest, size_bytes: int, reason: TransferReason) -> BatchedBlob:
+        """Return the item for a blob."""
+        return cls(str(digest), size_bytes, reason.project, reason)
 
 
 class BlobBatchRequest(msgspec.Struct, frozen=True):
-    """The body of a request for several blobs, which the response has in the same order."""
+    """The list of the blobs in a batch."""
 
     blobs: Annotated[tuple[BatchedBlob, ...], msgspec.Meta(max_length=MAX_BATCH_BLOBS)]
+
+
+def split_batch(blobs: Sequence[BatchedBlob], body: bytearray, offset: int = 0) -> dict[Digest, bytes]:
+    """Return the unverified contents of the blobs that are complete in the body of a batch, from `offset` on."""
+    contents = {}
+    for blob in blobs:
+        is_sent = body.startswith(BLOB_SENT, offset)
+        start = offset + 1
+        offset = start + blob.size_bytes if is_sent else start
+        if is_sent and offset <= len(body):
+            contents[Digest.parse(blob.digest)] = bytes(memoryview(body)[start:offset])
+    return contents
 
 
 class ChunkListRequest(msgspec.Struct, frozen=True):

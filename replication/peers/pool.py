@@ -7,7 +7,8 @@ import socket
 import struct
 from collections import defaultdict
 from contextlib import suppress
-from typing import Any
+from contextvars import ContextVar
+from typing import Any, NamedTuple
 
 from aiohttp import ClientConnectionError, ClientRequest, ClientTimeout, TCPConnector
 from aiohttp.connector import Connection
@@ -19,7 +20,27 @@ from consensus.system import clock
 MAX_HANDSHAKES = 8  # In progress at the same time, per member.
 HANDSHAKE_SECONDS = 8.0  # For TCP and TLS together. A request stops waiting sooner.
 
-_MIN_RTT = struct.Struct("=148xI")  # The field tcpi_min_rtt of Linux's struct tcp_info.
+_ROUND_TRIPS = struct.Struct("=68xI76xI")  # The fields tcpi_rtt and tcpi_min_rtt of Linux's struct tcp_info.
+
+
+class RoundTrips(NamedTuple):
+    """The kernel's smoothed and lowest round-trip times on a connection, in seconds."""
+
+    smoothed: float
+    lowest: float
+
+
+def round_trips_of(transport: asyncio.BaseTransport | None) -> RoundTrips | None:
+    """Return the kernel's measurements, which do not grow when either process is busy, or None after a close."""
+    with suppress(OSError, struct.error):
+        if transport and not transport.is_closing() and (sock := transport.get_extra_info("socket")):
+            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _ROUND_TRIPS.size)
+            return RoundTrips(*(microseconds / 1e6 for microseconds in _ROUND_TRIPS.unpack(info)))
+    return None
+
+
+# The connection that the current task has taken last, and its measurements at that time.
+last_connection: ContextVar[tuple[asyncio.Transport | None, RoundTrips | None]] = ContextVar("last_connection")
 
 
 class PeerConnector(TCPConnector):
@@ -46,11 +67,16 @@ class PeerConnector(TCPConnector):
             TimeoutError: no connection was available within `timeout.connect` seconds.
             aiohttp.ClientError: the connection or its handshake failed.
         """
+        connection = await self._connect(req, traces, timeout)
+        last_connection.set((connection.transport, round_trips_of(connection.transport)))
+        return connection
+
+    async def _connect(self, req: ClientRequest, traces: list[Trace], limits: ClientTimeout) -> Connection:
         idle = self._conns.get(req.connection_key, ())
         if any(protocol.is_connected() for protocol, _ in idle):
-            return await self._reuse_or_open(req, traces, timeout)
+            return await self._reuse_or_open(req, traces, limits)
 
-        async with asyncio.timeout(timeout.connect):
+        async with asyncio.timeout(limits.connect):
             handshake = await self._start_handshake(req, traces)
             try:
                 await asyncio.wait([handshake])  # Cancelling this wait does not cancel the task.
@@ -89,16 +115,9 @@ class PeerConnector(TCPConnector):
         return sum(released_at >= since for _, released_at in self._idle(address))
 
     def network_rtt_seconds(self, address: str) -> float:
-        """Return the kernel's lowest round-trip time on the idle connections to `host:port`, or 0 if there are none.
-
-        Unlike the duration of a request, this time does not grow when either process is busy.
-        """
-        microseconds: list[int] = []
-        for transport, _ in self._idle(address):
-            if sock := transport.get_extra_info("socket"):
-                with suppress(OSError, struct.error):
-                    microseconds += _MIN_RTT.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_RTT.size))
-        return min(microseconds, default=0) / 1e6
+        """Return the kernel's lowest round-trip time on the idle connections to `host:port`, or 0 if there are none."""
+        measurements = (round_trips_of(transport) for transport, _ in self._idle(address))
+        return min((measured.lowest for measured in measurements if measured), default=0.0)
 
     def _idle(self, address: str) -> list[tuple[asyncio.Transport, float]]:
         url = URL(f"https://{address}")

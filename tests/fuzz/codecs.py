@@ -49,13 +49,9 @@ from consensus.state.commands.events import SaveCursor, TrimEvents
 from consensus.state.commands.manifests import ExpireManifests, MoveTags, PutManifest, StageContent, TagMove
 from consensus.transport import frames
 from consensus.transport.handshake import StreamRejected
-from node.schemas.replication import (
-    DigestsRequest,
-    KeepRequest,
-    PolicyDraft,
-    UnrecordedBlob,
-    UploadPrefetchRequest,
-)
+from node.gateway.rc3_members import UploadAnnouncement
+from node.schemas.replication import DigestsRequest, PolicyDraft
+from replication.copies.messages import KeepRequest, UnrecordedBlob
 from replication.peers.directory import PeerProtocolError
 from replication.peers.inventory import InventoryPage
 from tests.support.consensus.commands import record
@@ -71,7 +67,7 @@ POLICY = ReplicationPolicy(
 )
 PEER_REQUEST_TYPES = (
     DigestsRequest,
-    UploadPrefetchRequest,
+    UploadAnnouncement,
     KeepRequest,
     PolicyDraft,
 )  # The JSON request bodies that members send to each other.
@@ -211,7 +207,7 @@ def peer_message_seeds() -> Iterator[bytes]:
     ended = UnrecordedBlob(digest=str(numbered_digest(1)), size_bytes=1, parts=b"")
     yield msgspec.json.encode(
         # an upload id, not a secret
-        UploadPrefetchRequest(member="eu", store_id="0" * 32, repository="a", upload_id="0f", blob=ended)  # noqa: S106
+        UploadAnnouncement(member="eu", store_id="0" * 32, repository="a", upload_id="0f", blob=ended)  # noqa: S106
     )
 
 

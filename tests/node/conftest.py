@@ -7,7 +7,6 @@ is safe because a blob left by another test does not belong to any repository.
 from __future__ import annotations
 
 import functools
-import math
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
@@ -18,7 +17,6 @@ from starlette import routing
 from consensus.model import parts
 from node.storage.filesystem import FilesystemStore
 from replication.fetch import scheduler, transfer
-from replication.peers import client
 from tests.support.access import SecuredNode, secured_node
 from tests.support.gateway.cluster import InProcessCluster
 from tests.support.gateway.node import STORE_ID, InProcessNode, in_process_node
@@ -96,10 +94,8 @@ def shared_stores(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def cluster(shared_stores: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[InProcessCluster]:
-    """An in-process cluster that has no members yet. No member counts as distant, however busy this machine is."""
-    for module in (client, transfer):
-        monkeypatch.setattr(module, "DISTANT_SECONDS", math.inf)
+def cluster(shared_stores: Path, tmp_path: Path) -> Iterator[InProcessCluster]:
+    """An in-process cluster that has no members yet."""
     cluster = InProcessCluster(tmp_path / "nodes", CertificateAuthority(tmp_path / "ca"), shared_stores)
     yield cluster
     for endpoint in cluster.endpoints.values():
@@ -110,14 +106,6 @@ def cluster(shared_stores: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 def fetch_whole_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     """Request each piece in one range request, as from a nearby peer, however busy this machine is."""
     monkeypatch.setattr(transfer, "SPAN_BYTES", parts.PART_BYTES)
-
-
-@pytest.fixture
-def no_hedging(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Disable hedged requests, so that a slow test machine does not cause a blob to be requested twice."""
-    monkeypatch.setattr(scheduler, "SILENCE_SECONDS", 100.0)
-    monkeypatch.setattr(scheduler, "FIRST_BYTE_SECONDS", 100.0)
-    monkeypatch.setattr(scheduler, "WINDOW_SECONDS", 100.0)
 
 
 @pytest.fixture

@@ -8,7 +8,6 @@ from array import array
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack, suppress
 
-from consensus.model.parts import PART_BYTES
 from consensus.system import entropy
 from consensus.system.hold import remaining_hold
 from node.api.oci.ranges import ByteRange
@@ -16,21 +15,12 @@ from node.errors import RegistryError
 from node.http.errors import ClientClosedRequest
 from node.http.request import SEND_FILE, Message, Request
 from node.http.response import Header
-from node.registry.integrity.reader import CheckedReader
-from node.registry.remote.failover import FailoverReader
-from node.registry.remote.reader import DownloadReader
-from node.registry.remote.unverified import UnverifiedReader
-from node.storage.bucket.reader import BucketReader
-from node.storage.reader import FileReader
-from replication.fetch.passthrough import Passthrough
 from replication.fetch.sources import TransferAborted
-from replication.stores import BlobReader, StoreError, StoreFailed
+from replication.stores import MAX_GAP_BYTES, BlobReader, StoreError, StoreFailed
 
 CHUNK_BYTES = 512 * 1024
 FIRST_CHUNK_BYTES = 64 * 1024  # Chunks grow from this size, so that a client which never reads holds little memory.
 FILE_CHUNK_BYTES = 2 * 1024 * 1024  # Per SEND_FILE message, for which the server holds at most a small part in memory.
-# Ranges that are at most this far apart are read as one, because each request to a bucket or a peer takes a round trip.
-MAX_GAP_BYTES = 128 * 1024
 
 OpenReader = Callable[[int, int], Awaitable[BlobReader]]  # Opens the bytes [start, stop) for sequential reading.
 
@@ -92,7 +82,7 @@ class BlobBody:
 
     async def send(self, request: Request) -> None:
         """Send the body at the client's pace. `request.send` blocks while the client is slow."""
-        if self._opening or self._is_remote:
+        if self._opening or self._reader.is_remote:
             if not remaining_hold():
                 await request.send_body(b"", more=True)
             async with request.cancel_on_disconnect():
@@ -119,21 +109,6 @@ class BlobBody:
             head_task.cancel()
 
     @property
-    def _unchecked(self) -> BlobReader:
-        return self._reader.inner if isinstance(self._reader, CheckedReader) else self._reader
-
-    @property
-    def _source(self) -> BlobReader:
-        """The reader that currently delivers the bytes. It can change with each read."""
-        reader = self._unchecked
-        return reader.current if isinstance(reader, FailoverReader) else reader
-
-    @property
-    def _is_remote(self) -> bool:
-        """Whether the reader waits for another node, and can read only the range for which it was opened."""
-        return isinstance(self._source, DownloadReader | Passthrough | UnverifiedReader)
-
-    @property
     def _ending(self) -> bytes:
         return b"\r\n--%b--\r\n" % self._boundary if self._boundary else b""
 
@@ -155,23 +130,19 @@ class BlobBody:
 
     async def _send(self, request: Request) -> None:
         use_sendfile = request.should_sendfile(sum(self._stops) - sum(self._starts))
+        is_open_ended = (request.header(b"range") or "").endswith("-")  # containerd hangs up after one chunk of it.
         offset = self._starts[0]
         read_stop = self._stop_of_nearby(0, MAX_GAP_BYTES)
         for number, (start, stop) in enumerate(zip(self._starts, self._stops, strict=True)):
             if number and offset == read_stop:
-                # A pass-through fetches whole parts of the blob, and would fetch one again for each of its ranges.
-                max_gap_bytes = PART_BYTES if isinstance(self._source, Passthrough) else MAX_GAP_BYTES
                 offset = start
-                read_stop = self._stop_of_nearby(number, max_gap_bytes)
-                if self._is_remote:
+                read_stop = self._stop_of_nearby(number, self._reader.max_gap_bytes or MAX_GAP_BYTES)
+                if self._reader.is_remote:
                     self._reader.close()
                     self._reader = await self._open_reader(offset, read_stop)
 
-            if isinstance(self._unchecked, FailoverReader):
-                self._unchecked.stop = read_stop
-            if isinstance(self._source, BucketReader):
-                self._source.read_ahead_stop = read_stop
-            while offset < start and not isinstance(self._source, FileReader):
+            self._reader.expect(read_stop, may_end_early=is_open_ended)
+            while offset < start and self._reader.max_gap_bytes:
                 offset += len(await self._read(offset, start - offset))
 
             if self._boundary:
@@ -189,16 +160,11 @@ class BlobBody:
         is_sent = False
         while not is_sent:
             length = min(FILE_CHUNK_BYTES, part.stop - offset)
-            if isinstance(self._reader, CheckedReader):
-                await self._reader.wait_sendable(offset + length)
-            file: BlobReader | None = self._source
-            if use_sendfile and isinstance(file, DownloadReader | UnverifiedReader):
-                file, length = file.take_readable(offset, length)
-
+            cached = await self._reader.find_cached(offset, length) if use_sendfile else None
             with ExitStack() as stack:
-                if use_sendfile and isinstance(file, FileReader) and _is_cached(file, offset, length):
-                    descriptor = file.fileno()
-                    if self._is_remote:  # The reader may close its file meanwhile, when the download ends.
+                if cached:
+                    descriptor, length = cached
+                    if self._reader.is_remote:  # The reader may close its file meanwhile, when the download ends.
                         descriptor = os.dup(descriptor)
                         stack.callback(os.close, descriptor)
                     message: Message = {"type": SEND_FILE, "file": descriptor, "offset": offset, "count": length}
@@ -217,13 +183,6 @@ class BlobBody:
         if length and not chunk:
             raise StoreFailed("the blob file was truncated while it was being read")
         return chunk
-
-
-def _is_cached(file: FileReader, offset: int, length: int) -> bool:
-    try:
-        return file.is_cached(offset, length)
-    except StoreFailed:  # The read that follows reports the error, or fails over to another node.
-        return False
 
 
 async def _after_head(opening: asyncio.Task[BlobReader]) -> BlobReader:

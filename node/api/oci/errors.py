@@ -115,7 +115,7 @@ from node.http.request import Request
 from node.http.response import JSON, Header, Response
 from node.schemas.revocations import BLOCKED_HEADER
 from replication import stores
-from replication.durability.quorum import MissingCopies
+from replication.copies.quorum import MissingCopies
 from replication.fetch import sources
 from replication.peers import directory
 

@@ -20,16 +20,12 @@ from replication.peers.messages import (
     REGION_HEADER,
     BatchedBlob,
     BlobBatchRequest,
-    TransferReason,
 )
 from replication.stores import StoreError
 
 
 async def get_blob_batch(context: Context, request: Request) -> Response:
-    """Send the requested blobs in order, with the same checks as for a single blob.
-
-    The response starts before any blob is read, because the peer takes its latency for the queueing delay of the link.
-    """
+    """Send the requested blobs in order, with the same checks as for a single blob."""
     batch = await read_body(request, BlobBatchRequest)
     blobs = [(Digest.parse(blob.digest), blob) for blob in batch.blobs]
     return Response(200, ((b"content-type", b"application/octet-stream"),), stream=partial(_send_blobs, context, blobs))
@@ -37,14 +33,13 @@ async def get_blob_batch(context: Context, request: Request) -> Response:
 
 async def _send_blobs(context: Context, blobs: list[tuple[Digest, BatchedBlob]], request: Request) -> None:
     region = request.header(REGION_HEADER.encode()) or ""
-    await request.send({"type": "http.response.body", "more_body": True})
     for digest, blob in blobs:
         content = await _read_blob(context, digest, blob.size_bytes, region)
         body = BLOB_OMITTED if content is None else BLOB_SENT + content
         await request.send({"type": "http.response.body", "body": body, "more_body": True})
         if content:
             request.bytes_out += len(content)
-            count_sent(blob.reason or TransferReason(repository=blob.project), len(content), digest)
+            count_sent(blob.reason, len(content), digest)
     await request.send({"type": "http.response.body"})
 
 
@@ -54,12 +49,7 @@ async def _read_blob(context: Context, digest: Digest, size_bytes: int, region: 
         suppress(StoreError, RegionDenied, Overloaded),
         closing(await context.registry.open_local(digest, region)) as reader,
     ):
-        if reader.size_bytes != size_bytes:
-            return None
-        content = b""
-        while len(content) < size_bytes:
-            content += await reader.read(len(content), size_bytes - len(content))
-        return content
+        return await reader.read(0, size_bytes) if reader.size_bytes == size_bytes else None
     return None
 
 

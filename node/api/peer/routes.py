@@ -15,7 +15,6 @@ from node.errors import ContentTooLarge
 from node.http.errors import MalformedRequest
 from node.http.request import Request
 from node.http.response import Response, json_response
-from node.schemas.base import Schema
 from node.schemas.replication import MAX_BODY_BYTES
 
 
@@ -24,7 +23,7 @@ def peer_routes[S](calls: Iterable[PeerCall[S, Any, Any]], service: S) -> dict[b
     return {call.path.encode(): _route(call, service) for call in calls}
 
 
-def _route[S, Q: Schema, R: MemberReply](call: PeerCall[S, Q, R], service: S) -> Route:
+def _route[S, Q: msgspec.Struct, R: MemberReply](call: PeerCall[S, Q, R], service: S) -> Route:
     async def post(context: Context, request: Request) -> Response:
         body = await read_body(request, call.request_type)
         return json_response(await call.handler(service, body))

@@ -1,5 +1,1 @@
-"""Pushes that return only when other stores have their blobs (decision 22).
-
-`gate` makes a manifest push wait for the copies, and `followers` has those stores follow each upload while it arrives.
-`targets` chooses the stores for both.
-"""
+"""Connects pushes to `replication.copies`. `gate` bounds their waits, and `members` sends their requests."""

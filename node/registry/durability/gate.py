@@ -17,19 +17,19 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from consensus.system.fair_queue import FairQueue
 from consensus.system.hold import turn_within_hold
-from node.cluster.client import ClusterClient
+from node.cluster.this_member import ThisMember
 from node.errors import NodeBusy, WriteQuorumNotMet
-from node.registry.durability.targets import PushTargets
-from node.registry.durability.waiting_push import ONE_COPY, PushedBlob, WaitingPush
 from node.registry.manifest_push import ManifestPush, PushCopies
-from node.registry.policy import PushWait
 from node.runtime.fair_share import PerClientUsage
-from node.schemas.replication import (
-    MAX_IMAGE_BLOBS,
-)
+from node.schemas.replication import MAX_IMAGE_BLOBS
 from node.telemetry import metrics
+from replication.copies.messages import PushWait
+from replication.copies.targets import Targets
+from replication.copies.uploads import UploadCopier
+from replication.copies.waiting_push import CopiesMissing, PushedBlob, TargetsBusy, WaitingPush
 from replication.placement.queries import direct_references
 
+ONE_COPY = "some layers are in only one store until they have been copied"
 MAX_WAITING = 384  # The pushes of a gateway that ask for copies at once. One share can have two thirds.
 # Their total manifest size. The rest of the manifest buffer is left for pushes that do not wait.
 MAX_WAITING_BYTES = 32 * 1024 * 1024
@@ -68,8 +68,9 @@ class _Capacity:
 class DurabilityGate:
     """One gateway's implementation of `node.registry.manifest_push.CopyWaiter`."""
 
-    def __init__(self, cluster: ClusterClient, targets: PushTargets) -> None:
-        self._cluster = cluster
+    def __init__(self, this_member: ThisMember, targets: Targets, uploads: UploadCopier) -> None:
+        self._this_member = this_member
+        self._uploads = uploads
         self._targets = targets
         self._pushes = FairQueue(MAX_WAITING)
         self._bytes = _Capacity(MAX_WAITING_BYTES, MAX_WAITING_BYTES // 4)
@@ -94,12 +95,17 @@ class DurabilityGate:
                 raise
             outcome = "one_copy"
             copies = PushCopies(warning=f"{ONE_COPY}: {error}")
-        except WriteQuorumNotMet as error:
-            reasons = {entry.member: entry.reason for entry in error.missing_copies}
-            fields = {"repository": repository.value, "copies": wait.copies, "reason": str(error), "members": reasons}
+        except TargetsBusy:
+            raise NodeBusy(
+                "the second copy of the layers is waiting behind those of other pushes. Retry the push."
+            ) from None
+        except CopiesMissing as error:
+            reasons = {entry.member: entry.reason for entry in error.missing}
+            refusal = WriteQuorumNotMet(wait.copies, str(error), error.missing)
+            fields = {"repository": repository.value, "copies": wait.copies, "reason": str(refusal), "members": reasons}
             log.warning("push_quorum_failed", extra=fields)
             outcome = "no_quorum"
-            raise
+            raise refusal from None
         finally:
             metrics.DURABLE_PUSH_WAIT_SECONDS.labels(outcome).observe(clock.monotonic() - started_at)
 
@@ -123,14 +129,14 @@ class DurabilityGate:
             async with turn_within_hold(self._pushes, account, refusal):
                 blobs = await self._find_blobs(repository, facts, pending)
                 with self._blobs.reserve(account, len(blobs), "blobs"):
-                    await self._targets.until_sent(blobs)
-                    waiter = WaitingPush(self._cluster, self._targets, repository, wait, blobs)
-                    return await (waiter.require_copies() if wait.is_required else waiter.try_second_copy())
+                    waiter = WaitingPush(self._targets, self._uploads, repository.value, wait, blobs)
+                    reason = await (waiter.require_copies() if wait.is_required else waiter.try_second_copy())
+        return PushCopies(waiter.new_copies, f"{ONE_COPY}: {reason}" if reason else "", waiter.complete_regions)
 
     async def _find_blobs(
         self, repository: RepositoryName, facts: ManifestFacts, pending: Sequence[PendingBlob]
     ) -> dict[Digest, PushedBlob]:
-        this_member = self._cluster.this_member
+        this_member = self._this_member
         uploads = [record for record in pending if record.source is None]  # The log has a blob that is mounted.
         unrecorded = {
             record.blob.digest: PushedBlob(record.blob.size_bytes, frozenset([record.store]), record.blob)

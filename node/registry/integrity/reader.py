@@ -48,7 +48,7 @@ class CopyCheck:
         return False
 
 
-class CheckedReader:
+class CheckedReader(BlobReader):
     """A BlobReader that reads `inner` while its copy is being checked, and fails once the copy is found corrupt.
 
     If `follows_check` is true, reads stay behind the check, so the end of the blob waits for the result and no single
@@ -64,6 +64,25 @@ class CheckedReader:
     def size_bytes(self) -> int:
         """The size of the whole blob."""
         return self.inner.size_bytes
+
+    @property
+    def is_remote(self) -> bool:
+        """That of the inner reader."""
+        return self.inner.is_remote
+
+    @property
+    def max_gap_bytes(self) -> int:
+        """That of the inner reader."""
+        return self.inner.max_gap_bytes
+
+    def expect(self, stop: int, *, may_end_early: bool = False) -> None:
+        """Pass the announcement on."""
+        self.inner.expect(stop, may_end_early=may_end_early)
+
+    async def find_cached(self, offset: int, length: int) -> tuple[int, int] | None:
+        """Return the result of the inner reader, with the wait and the errors of `wait_sendable`."""
+        await self.wait_sendable(offset + length)
+        return await self.inner.find_cached(offset, length)
 
     async def wait_sendable(self, stop: int) -> None:
         """Wait until the bytes before `stop` may be sent.

@@ -54,6 +54,14 @@ class CopyTable:
         """Return the key of one copy. A copy that replaces it has another key."""
         return _key(self._salt, digest.hex, copy_id)
 
+    def mark(self, name: str, seconds: float) -> None:
+        """Set a mark, as `replication.copies.targets.Marks` describes."""
+        self.put(_key(self._salt, name, ""), CopyState.INTACT, seconds and seconds + 1)  # The expiry is rounded down.
+
+    def is_marked(self, name: str) -> bool:
+        """Return whether a mark is set."""
+        return self.get(_key(self._salt, name, "")) is CopyState.INTACT
+
     def get(self, key: bytes) -> CopyState:
         """Return the state of a copy, which is UNKNOWN once its entry has expired."""
         start = _set_offset(key)

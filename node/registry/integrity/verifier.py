@@ -52,9 +52,15 @@ class CorruptCopy(BlobNotFound):
 
 
 class PullVerifier:
-    """One gateway's checks of stored copies. Findings are added to the scrub report in `report_file`."""
+    """One gateway's checks of stored copies. Findings are added to the scrub report in `report_file`.
 
-    def __init__(self, blobs: NodeStore, table: CopyTable, report_file: Path) -> None:
+    `parts_of` returns the part digests of a blob, or no bytes if it has none.
+    """
+
+    def __init__(
+        self, blobs: NodeStore, table: CopyTable, report_file: Path, parts_of: Callable[[Digest], bytes] = lambda _: b""
+    ) -> None:
+        self._parts_of = parts_of
         self._blobs = blobs
         self._table = table
         self._report_file = report_file
@@ -164,7 +170,7 @@ class PullVerifier:
                 assert isinstance(reader, FileReader | BucketReader)
                 if reader.file_id != opened_id:  # The copy has just been replaced.
                     check.is_corrupt = True
-                elif not await self._is_intact(key, digest, reader, check):
+                elif not await self._is_intact(key, digest, reader, check, self._parts_of(digest)):
                     check.is_corrupt = True
                     await self._quarantine(key, digest, reader, repair)
         except BlobNotFound:  # Another process may have quarantined the copy that the responses have open.
@@ -176,22 +182,20 @@ class PullVerifier:
             self._checks_by_project -= Counter([check.project])
             check.end()
 
-    async def _is_intact(self, key: bytes, digest: Digest, reader: BlobReader, check: CopyCheck) -> bool:
+    async def _is_intact(self, key: bytes, digest: Digest, reader: BlobReader, check: CopyCheck, parts: bytes) -> bool:
         """Hash the copy, unless another gateway gets the result first. Projects take turns for each chunk."""
-        if isinstance(reader, BucketReader):
-            reader.read_ahead_stop = reader.size_bytes
-        hasher = BlobHasher(self._blobs, reader, digest)
+        hasher = BlobHasher(self._blobs, reader, digest, parts)
         while not hasher.is_done:
             state = self._table.get(key)
             if state in (CopyState.INTACT, CopyState.CORRUPT):
                 return state is CopyState.INTACT
             self._table.put(key, CopyState.CHECKING, CHECKING_SECONDS)
-            check.advance(hasher.offset)
+            check.advance(max(check.sendable_bytes, hasher.offset))
             async with self._chunks.turn(check.project):
                 await hasher.hash_next_chunk()
 
-        if hasher.mismatch():
-            return False
+        if hasher.mismatch():  # Only the blob's own digest can prove that.
+            return bool(parts) and await self._is_intact(key, digest, reader, check, b"")
         self._trust(key, reader)
         return True
 

@@ -133,7 +133,7 @@ class RemoteBlobs:
         for attempt in range(MAX_ATTEMPTS):
             reader = DownloadReader(self._progress, self._blobs, self._downloads, request, start=start, stop=stop)
             try:
-                await reader.wait_ready()
+                await reader.wait_readable(start)
             except TransferCorrupt:  # None of the corrupt data has been served, so it is safe to retry.
                 reader.close()
                 if attempt == MAX_ATTEMPTS - 1:

@@ -14,8 +14,6 @@ from functools import partial
 from typing import Any
 
 from consensus.system.timeouts import wait_in_steps
-from node.registry.remote.reader import DownloadReader
-from node.storage.reader import FileReader
 from replication.fetch.passthrough import Passthrough
 from replication.fetch.sources import ReplicatorUnavailable, TransferAborted, TransferError
 from replication.stores import BlobReader, StoreFailed, StoreFull, StoreUnavailable
@@ -137,8 +135,8 @@ def _discard_result[T](discard: Callable[[T], None], task: asyncio.Task[T]) -> N
         discard(task.result())
 
 
-class FailoverReader:
-    """A BlobReader that continues with a pass-through if `current`, which reads from `source`, fails or stalls.
+class FailoverReader(BlobReader):
+    """A reader that continues with a pass-through if `current`, which reads from `source`, fails or stalls.
 
     `pass_through` opens a range `[start, stop)` on another node. Reads must be sequential once `current` is remote.
     """
@@ -151,7 +149,7 @@ class FailoverReader:
         stop: int,
     ) -> None:
         self.current = current
-        self.stop = stop  # The end of the range that is being read. The caller may move it while `current` is local.
+        self._stop = stop
         self._source = source
         self._pass_through = pass_through
 
@@ -160,20 +158,31 @@ class FailoverReader:
         """The size of the whole blob."""
         return self.current.size_bytes
 
-    async def read(self, offset: int, length: int) -> bytes:
-        """Read up to `length` bytes at `offset`.
+    @property
+    def is_remote(self) -> bool:
+        """That of the current reader."""
+        return self.current.is_remote
 
-        Raises:
-            TransferError, StoreError: neither this node nor another one can deliver the bytes.
-        """
-        file: BlobReader | None = self.current
-        if isinstance(file, DownloadReader):
-            file, length = file.take_readable(offset, length)
-        if isinstance(file, FileReader):
-            with suppress(StoreFailed):
-                cached = file.read_cached(offset, length)
-                if len(cached) == length:
-                    return cached
+    @property
+    def max_gap_bytes(self) -> int:
+        """That of the current reader."""
+        return self.current.max_gap_bytes
+
+    def expect(self, stop: int, *, may_end_early: bool = False) -> None:
+        """Pass the announcement on. A pass-through would end at that offset too."""
+        self._stop = stop
+        self.current.expect(stop, may_end_early=may_end_early)
+
+    async def find_cached(self, offset: int, length: int) -> tuple[int, int] | None:
+        """Return the result of the current reader."""
+        return await self.current.find_cached(offset, length)
+
+    async def read(self, offset: int, length: int) -> bytes:
+        """Read up to `length` bytes at `offset`. Raises TransferError or StoreError if no node can deliver them."""
+        with suppress(StoreFailed):
+            cached = self.current.read_cached(offset, length)
+            if len(cached) == length or (cached and self.is_remote):
+                return cached
 
         if not isinstance(self.current, Passthrough):
             read_locally = partial(self._read_locally, offset, length)
@@ -192,7 +201,7 @@ class FailoverReader:
         return await self.current.read(offset, length)
 
     async def _reopen(self, offset: int) -> bytes | BlobReader:
-        return await self._pass_through(offset, self.stop)
+        return await self._pass_through(offset, self._stop)
 
 
 def _close(result: bytes | BlobReader) -> None:

@@ -12,16 +12,8 @@ from contextlib import ExitStack, aclosing
 
 from consensus.system import clock
 from node.registry.remote.progress import ProgressFanout
-from node.replicator.rpc import (
-    CONNECT_TIMEOUT_SECONDS,
-    DownloadStarted,
-    RangeComplete,
-    RangeProgress,
-    RangeQueued,
-    RangeReadable,
-)
+from node.replicator.rpc import CONNECT_TIMEOUT_SECONDS, RangeProgress
 from node.storage.base import NodeStore
-from node.storage.bucket.reader import BucketReader
 from node.storage.downloads import FilesystemDownloads
 from node.storage.reader import FileReader
 from node.telemetry.waits import WaitReason, waiting
@@ -31,8 +23,10 @@ from replication.stores import BlobNotFound, BlobReader, StoreError
 RETRY_SECONDS = 0.1
 
 
-class DownloadReader:
-    """A BlobReader for sequential reads of the bytes [start, stop) of a blob that is being downloaded."""
+class DownloadReader(BlobReader):
+    """A reader of the bytes [start, stop) of a download. It raises TransferError and StoreError."""
+
+    is_remote = True
 
     def __init__(
         self,
@@ -65,47 +59,41 @@ class DownloadReader:
         """The size of the whole blob."""
         return self._request.size_bytes
 
-    async def wait_ready(self) -> None:
-        """Wait until the first bytes can be read.
-
-        Raises:
-            TransferError: the blob could not be fetched.
-            StoreError: the local store failed.
-        """
-        await self._wait_readable(self._start)
+    async def wait_readable(self, offset: int) -> None:
+        """Wait until the byte at `offset` can be read, or the range is complete."""
+        while self._limit <= offset and not self._complete:
+            if self._failure:
+                raise self._failure
+            self._changed.clear()
+            await self._changed.wait()
 
     async def read(self, offset: int, length: int) -> bytes:
-        """Read up to `length` bytes at `offset`, waiting until at least some have been downloaded.
-
-        Raises:
-            TransferError: the blob could not be fetched.
-            StoreError: the local store failed.
-        """
-        limit = await self._wait_readable(offset)
+        """Read up to `length` bytes at `offset`, waiting until at least some have been downloaded."""
+        await self.wait_readable(offset)
         assert self._reader
-        self.has_served_bytes = True
-        return await self._reader.read(offset, min(length, limit - offset))
+        return await self._reader.read(offset, self._take(offset, length))
 
-    def take_readable(self, offset: int, length: int) -> tuple[FileReader | None, int]:
-        """Return the file and the number of its bytes at `offset`, up to `length`, that may be sent now, or None."""
-        if self._limit <= offset or not isinstance(self._reader, FileReader):
-            return None, length
-        self.has_served_bytes = True
-        return self._reader, min(length, self._limit - offset)
+    def read_cached(self, offset: int, length: int) -> bytes:
+        """Return the prefix of a range that has been downloaded, and is in the page cache."""
+        if self._reader and offset < self._limit:
+            return self._reader.read_cached(offset, self._take(offset, length))
+        return b""
+
+    async def find_cached(self, offset: int, length: int) -> tuple[int, int] | None:
+        """Return the download's file, if it has bytes at `offset` that may be sent now."""
+        if self._reader and offset < self._limit:
+            return await self._reader.find_cached(offset, self._take(offset, length))
+        return None
 
     def close(self) -> None:
         """Stop receiving progress and close the file. Idempotent."""
         self._task.cancel()
         self._close_reader()
 
-    async def _wait_readable(self, offset: int) -> int:
-        while True:
-            if self._limit > offset or self._complete:
-                return self._limit
-            if self._failure:
-                raise self._failure
-            self._changed.clear()
-            await self._changed.wait()
+    def _take(self, offset: int, length: int) -> int:
+        """Return how many of these bytes may be served."""
+        self.has_served_bytes = True
+        return min(length, self._limit - offset)
 
     async def _listen(self) -> None:
         try:
@@ -138,24 +126,17 @@ class DownloadReader:
                     raise
                 await asyncio.sleep(RETRY_SECONDS)
 
-    async def _handle(self, message: RangeProgress) -> None:
+    async def _handle(self, progress: RangeProgress) -> None:
         self._queued.close()
-        match message:
-            case RangeQueued():
-                self._queued.enter_context(waiting(WaitReason.COLD_BLOB))
-            case DownloadStarted(download_id, limit):
-                await self._open_download(download_id)
-                self._advance_limit(limit)
-            case RangeReadable(limit):
-                self._advance_limit(limit)
-            case RangeComplete(download_id):
-                await self._open_complete(download_id)
-                self._limit = self._stop
-                self._complete = True
-
-    def _advance_limit(self, limit: int) -> None:
+        if progress.download_id:
+            await self._open_download(progress.download_id)
+        elif not progress.is_complete:
+            self._queued.enter_context(waiting(WaitReason.COLD_BLOB))
+        if progress.is_complete and not (self._reader and progress.download_id):
+            await self._open_stored()
         if self._reader:
-            self._limit = max(self._limit, limit)
+            self._limit = max(self._limit, progress.limit)
+        self._complete = progress.is_complete
 
     async def _open_download(self, download_id: str) -> None:
         """Switch to the given download. This fails if data from another download has already been served."""
@@ -170,15 +151,12 @@ class DownloadReader:
         except BlobNotFound:  # The download has already ended. The next message reports the result.
             self._close_reader()
 
-    async def _open_complete(self, download_id: str) -> None:
-        if self._reader and download_id and download_id == self._download_id:
-            return
+    async def _open_stored(self) -> None:
         blob_reader = await self._blobs.open(self._request.digest)
         if self._reader and self.has_served_bytes and not _is_same_file(self._reader, blob_reader):
             blob_reader.close()
             raise TransferAborted("the blob was replaced by another copy while it was being sent", self._request.digest)
-        if isinstance(blob_reader, BucketReader):
-            blob_reader.read_ahead_stop = self._stop
+        blob_reader.expect(self._stop)
         self._replace_reader(blob_reader)
 
     def _replace_reader(self, reader: BlobReader) -> None:

@@ -102,12 +102,15 @@ class UnverifiedDownload:
                     await asyncio.sleep(min(POLL_SECONDS + extra_seconds, MAX_POLL_SECONDS))
 
 
-class UnverifiedReader:
-    """A BlobReader for sequential reads of `positions`.
+class UnverifiedReader(BlobReader):
+    """A reader for sequential reads of `positions`.
 
     Until the download is stored, the bytes come from its file, or from `read_range`, which takes a start and a stop and
     may return fewer bytes or none. The rest comes from `open_stored`, which takes an offset.
     """
+
+    is_remote = True
+    size_bytes = 0
 
     def __init__(
         self,
@@ -144,9 +147,8 @@ class UnverifiedReader:
             may_have_grown = changed is not self._caught_up_with or self._may_forward
             if may_have_grown and offset >= self._readable_stop:
                 await self._look_at_upload(offset)
-            upload, count = self.take_readable(offset, length)
-            if upload:
-                return await upload.read(offset, count)
+            if self._upload and offset < self._readable_stop:
+                return await self._upload.read(offset, min(length, self._readable_stop - offset))
 
             if self._may_forward:
                 self._forwarded = await self._read_range(offset, self._unverified_stop)
@@ -164,11 +166,11 @@ class UnverifiedReader:
         self._blob = self._blob or await self._open_stored(offset)
         return await self._blob.read(offset, length)
 
-    def take_readable(self, offset: int, length: int) -> tuple[UploadTailReader | None, int]:
-        """Return the file and the number of its bytes at `offset`, up to `length`, that may be sent now, or None."""
-        if self._forwarded or self._blob or offset >= self._readable_stop:
-            return None, length
-        return self._upload, min(length, self._readable_stop - offset)
+    async def find_cached(self, offset: int, length: int) -> tuple[int, int] | None:
+        """Return the download's file, if it has bytes at `offset` that may be sent now."""
+        if self._upload is None or self._forwarded or self._blob or offset >= self._readable_stop:
+            return None
+        return await self._upload.find_cached(offset, min(length, self._readable_stop - offset))
 
     @property
     def _readable_stop(self) -> int:

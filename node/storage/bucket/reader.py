@@ -8,6 +8,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 
 from node.runtime import threads
+from replication.stores import BlobReader
 
 FIRST_PIECE_BYTES = 1024 * 1024  # The size of the first read-ahead piece. Each further piece doubles in size.
 MAX_PIECE_BYTES = 8 * 1024 * 1024
@@ -44,17 +45,19 @@ class _Piece:
     reserved_bytes: int
 
 
-class BucketReader:
+class BucketReader(BlobReader):
     """A BlobReader on an object in a bucket. It supports one read at a time.
 
-    `fetch(start, stop)` requests the byte range `[start, stop)`. If the caller sets `read_ahead_stop`, the bytes before
-    that offset are fetched ahead of the reads. `copy_id` is the name of the data object.
+    `fetch(start, stop)` requests the byte range `[start, stop)`. The bytes that the caller announces with
+    `expect` are fetched ahead of the reads. `copy_id` is the name of the data object.
     """
 
     def __init__(self, fetch: Fetch, size_bytes: int, budget: ReadAheadBudget, copy_id: str = "") -> None:
         self.copy_id = copy_id
         self.file_id = copy_id
-        self.read_ahead_stop = 0
+        self._read_ahead_stop = 0
+        self._may_end_early = False
+        self._read_bytes = 0
         self._fetch = fetch
         self._size_bytes = size_bytes
         self._budget = budget
@@ -66,6 +69,11 @@ class BucketReader:
         """The size of the blob in bytes."""
         return self._size_bytes
 
+    def expect(self, stop: int, *, may_end_early: bool = False) -> None:
+        """Read ahead up to `stop`. If the reads may end early, the read-ahead is at most what has been read so far."""
+        self._read_ahead_stop = stop
+        self._may_end_early = may_end_early
+
     async def read(self, offset: int, length: int) -> bytes:
         """Read up to `length` bytes at `offset`. A non-sequential read discards the read-ahead."""
         stop = min(offset + length, self._size_bytes)
@@ -75,9 +83,10 @@ class BucketReader:
                 self.close()
             if not self._pieces:
                 self._request_piece(offset, stop)
-            self._read_ahead()
+            self._read_ahead(offset)
             chunks.append(await self._read_first_piece(offset, stop))
             offset += len(chunks[-1])
+            self._read_bytes += len(chunks[-1])
         return chunks[0] if len(chunks) == 1 else b"".join(chunks)
 
     def close(self) -> None:
@@ -99,11 +108,14 @@ class BucketReader:
         is_whole_piece = offset == piece.start and stop >= piece.stop
         return content if is_whole_piece else content[offset - piece.start : stop - piece.start]
 
-    def _read_ahead(self) -> None:
+    def _read_ahead(self, position: int) -> None:
         """Request further pieces, as far as the memory budget allows."""
         offset = self._pieces[-1].stop
-        while len(self._pieces) < MAX_PIECES and offset < self.read_ahead_stop:
-            reserved = self._budget.reserve(min(self._next_piece_bytes, self.read_ahead_stop - offset))
+        while len(self._pieces) < MAX_PIECES and offset < self._read_ahead_stop:
+            piece_bytes = min(self._next_piece_bytes, self._read_ahead_stop - offset)
+            if self._may_end_early and offset + piece_bytes - position > self._read_bytes:
+                return
+            reserved = self._budget.reserve(piece_bytes)
             if not reserved:
                 return
             self._request_piece(offset, offset + reserved, reserved_bytes=reserved)

@@ -12,7 +12,6 @@ import pytest
 
 from chaos.harness.cluster import ProcessCluster
 from chaos.harness.images import digest_of
-from node.registry.durability.targets import MAX_SENT_NEAR_BYTES
 from tests.support.gateway.traces import PARENT_ID, ReceivedSpan, otlp_collector
 from tests.support.nodes import replication_status, running_cluster, set_policy
 from tests.support.oci_client import push_blob, push_layers, retry_on_503
@@ -101,8 +100,10 @@ def test_durable_push_is_one_trace(traced: TracedCluster) -> None:
     eventually(lambda: replication_status(eu)["members"])  # eu announces uploads only to members that it knows.
     with eu.client() as client:
         trace_id = start_trace(client)
-        push_layers(client, "v1", os.urandom(2 * MAX_SENT_NEAR_BYTES), repository="durable/app")
-    traced.wait_for(trace_id, "eu PUT manifest > us POST keep", "eu PUT manifest > eu commit PutManifest")
-    # Whichever request reaches us first starts the fetch.
-    causes = ("eu PUT upload > eu announce upload > us POST keep", "eu PUT manifest > us POST keep")
-    eventually(lambda: {f"{cause} > us fetch blob > eu GET peer_blob" for cause in causes} & traced.paths(trace_id))
+        push_layers(client, "v1", os.urandom(200_000), repository="durable/app")
+    traced.wait_for(trace_id, "eu PUT upload > eu copy upload", "eu PUT manifest > eu commit PutCopiedManifest")
+
+    with eu.client() as client:
+        trace_id = start_trace(client)
+        push_layers(client, "v2", os.urandom(2_000_000), repository="durable/app")
+    eventually(lambda: any(path.endswith("eu copy upload > us POST keep") for path in traced.paths(trace_id)))

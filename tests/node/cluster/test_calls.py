@@ -13,15 +13,16 @@ import pytest
 from node.cluster import calls
 from node.cluster.calls import MEMBER_CALLS, MemberContext, PeerCall, peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
+from node.cluster.keeping import keep
 from node.cluster.this_member import ThisMember
-from node.gateway.peer_api import COPY_CALLS
+from node.gateway.rc3_members import upload_mirrors
 from node.schemas.base import NoArguments
 from node.schemas.replication import MemberLeases
 from replication.peers.directory import PeerUnreachable
 from replication.peers.messages import PeerRequest, PeerResponse
 from replication.placement.planner import ClusterMember
 
-ALL_CALLS: tuple[PeerCall[Any, Any, Any], ...] = (*MEMBER_CALLS, *COPY_CALLS)
+ALL_CALLS: tuple[PeerCall[Any, Any, Any], ...] = (*MEMBER_CALLS, keep, upload_mirrors)
 
 
 class FakePeers:

@@ -66,8 +66,8 @@ WITHOUT_CONTENT = """
 """
 # Members copy blobs to each other by digest. tests/node/multiregion crosses these entry points with residency rules.
 BETWEEN_MEMBERS = """
-    get_local_blob get_blob_batch get_upload_tail copies upload_mirrors fetches keep_blobs fetch_image blob-safety drain
-    keep store-outages warming get_chunk_list
+    get_local_blob get_blob_batch get_upload_tail post_batch upload_mirrors fetches fetch_image blob-safety drain
+    keep post_keep store-outages warming get_chunk_list
 """
 
 # The code that reaches content, with the number of its uses by module, and the authorization that precedes them.
@@ -79,8 +79,8 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
     "api/oci/manifests.py": (2, "Purpose.PULL, RESOLVE and PUSH_MANIFEST"),
     "api/oci/uploads.py": (5, "Purpose.PUSH_BLOB and MOUNT"),
     "features/operations/divergence/cli.py": (1, "opens the store for a salvage"),
-    "cluster/this_member.py": (3, "needs a ReadGrant, or the residency check of a request to keep a blob"),
-    "cluster/keeping.py": (1, "reads a blob for a member that plan_copies has chosen"),
+    "cluster/this_member.py": (2, "needs a ReadGrant, or the residency check of a request to keep a blob"),
+    "registry/durability/members.py": (1, "sends an upload to a member whose region may have it"),
     "features/security/advisories/api.py": (1, "Purpose.OWN_ARTIFACT"),
     "features/security/advisories/feeds.py": (2, "Purpose.OWN_ARTIFACT and SCAN"),
     "features/security/advisories/sync.py": (1, "Purpose.OWN_ARTIFACT"),

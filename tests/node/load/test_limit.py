@@ -5,8 +5,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from node.load import backlog, limit
-from node.load.backlog import Backlog
+from consensus.system import backlog
+from consensus.system.backlog import Backlog
+from node.load import limit
 from node.load.limit import UploadLimit
 from tests.support.virtual_time import on_virtual_time
 

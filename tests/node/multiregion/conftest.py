@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import math
 from pathlib import Path
 
 import pytest
 
 from node.replicator import rpc
-from replication.fetch import fetcher, ratelimit
+from replication.fetch import fetcher
 from replication.peers import client
 
 
@@ -28,8 +27,6 @@ def replication_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     """Adjust replication for nodes that share one process on a busy machine."""
     # TLS handshakes would otherwise take most of a test's time.
     monkeypatch.setattr(client, "WARM_CONNECTIONS", 1)
-    # A busy machine would otherwise make the nodes look distant, at which background traffic is sent in slices.
-    monkeypatch.setattr(ratelimit, "NEAR_SECONDS", math.inf)
     # A failing fetch waits this long for gossip to name another source.
     monkeypatch.setattr(fetcher, "PROPAGATION_SECONDS", 0.2)
     # Tests wait until a node has no request in progress, and a long poll is one.

@@ -13,8 +13,8 @@ from consensus.state.commands.blobs import DeleteBlob
 from node.api.peer import app
 from node.api.peer import batches as peer_batches
 from node.cluster.keeping import keep
-from node.schemas.replication import KeepRequest
 from node.storage.downloads import discard_partial_copies
+from replication.copies.messages import KeepRequest
 from replication.fetch import batches
 from replication.peers.client import PeerClient
 from replication.peers.messages import NO_REASON, BatchedBlob
@@ -27,7 +27,6 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.e2e
 
 
-@pytest.mark.usefixtures("no_hedging")
 @pytest.mark.parametrize("serves_batches", [True, False], ids=["batch", "failed batch"])
 @on_uvloop
 async def test_second_copies_arrive_in_one_batch_or_else_one_by_one(
@@ -66,8 +65,8 @@ async def test_source_omits_blobs_that_are_denied_missing_or_of_another_size(clu
         )
 
         blobs = [BatchedBlob(denied, 6), BatchedBlob(missing, 7), BatchedBlob(allowed, 8), BatchedBlob(allowed, 7)]
-        async with cast(PeerClient, us.fetcher._source).stream_batch(eu.store_id, blobs) as contents:
-            assert [content async for content in contents] == [None, None, None, b"allowed"]
+        chunks = cast(PeerClient, us.fetcher._source).stream_batch(eu.store_id, blobs)
+        assert b"".join([chunk async for chunk in chunks]) == b"\0\0\0\1allowed"
 
 
 @pytest.mark.parametrize("state", ["queued", "unsent", "in flight"])

@@ -97,7 +97,7 @@ async def test_advertised_copy_is_used_when_origin_is_unreachable(cluster: InPro
 
 
 @on_uvloop
-@pytest.mark.usefixtures("no_hedging", "fetch_whole_pieces")
+@pytest.mark.usefixtures("fetch_whole_pieces")
 async def test_stale_advertisement_costs_one_request_and_is_removed(cluster: InProcessCluster) -> None:
     content = noise(MIB, "stale")
     async with fake_peer(cluster, "ap", respond_not_found) as ap, two_regions(cluster) as (eu, us):

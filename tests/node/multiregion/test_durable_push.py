@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
@@ -14,9 +14,8 @@ from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, digest_of
 from consensus.model.names import Digest
 from consensus.model.policy import ReplicationPolicy, ReplicationRule, ResidencyRule
 from node.cluster import keeping
-from node.cluster.this_member import ThisMember
-from node.registry.durability import gate, targets, waiting_push
-from replication.fetch.sources import BlobRequest
+from node.registry.durability import gate
+from replication.copies import targets, waiting_push
 from tests.support.content import MIB
 from tests.support.gateway.cluster import REPOSITORY, InProcessCluster, set_roles, two_regions
 from tests.support.gateway.node import error_code, image, in_process_node, index
@@ -34,7 +33,7 @@ from tests.support.gateway.replication import (
     three_regions,
 )
 from tests.support.http_server import on_uvloop
-from tests.support.waiting import until
+from tests.support.waiting import TIMEOUT_SECONDS, until
 
 pytestmark = pytest.mark.e2e
 
@@ -58,8 +57,7 @@ async def test_manifest_is_accepted_once_blobs_are_in_two_regions(cluster: InPro
         assert await replicas[0].has_blob(digest_of(EMPTY))
         assert blob_locations(eu, layer) == {eu.store_id, replicas[0].store_id}
         await push_manifest(eu, image(layer), "again")
-        assert copy_requests(replicas[0]) == 4  # One for each upload and for each manifest.
-        assert copy_requests(us) + copy_requests(ap) == 4  # The log now records which region has the copy.
+        assert copy_requests(ap) == 0  # The log now records which region has the copy.
 
 
 @on_uvloop
@@ -119,24 +117,24 @@ async def test_large_image_is_copied_with_few_requests_at_a_time(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A member shares its time among the requests, so all of them would time out if there were dozens."""
-    monkeypatch.setattr(waiting_push, "MAX_DIGESTS", 1)
-    async with three_regions(cluster, durable()) as (eu, us, ap):
+    monkeypatch.setattr(waiting_push, "MAX_KEPT_BLOBS", 1)
+    async with three_regions(cluster, ReplicationPolicy()) as (eu, us, ap):
         await set_roles((eu, us, ap), ap="edge")
         layers, active, counts = [b"%d" % number for number in range(6)], list[object](), list[int]()
         await push_blobs((eu, us, ap), EMPTY, *layers)
-        request_copies = targets.request_copies
+        await set_policy((eu, us, ap), durable())
+        keep = targets.Target.keep
 
-        async def counted(*arguments: Any) -> Any:
-            if arguments[1].name != "us":
-                return await request_copies(*arguments)
-            active.append(arguments)
-            counts.append(len(active))
+        async def counted(target: targets.Target, request: Any) -> Any:
+            active.append(target.member.name)
+            counts.append(active.count("us"))
             try:
-                return await request_copies(*arguments)
+                async for report in keep(target, request):
+                    yield report
             finally:
-                active.pop()
+                active.remove(target.member.name)
 
-        monkeypatch.setattr(targets, "request_copies", counted)
+        monkeypatch.setattr(targets.Target, "keep", counted)
         await push_manifest(eu, image(*layers))
         assert all(blob_locations(eu, layer) == {eu.store_id, us.store_id} for layer in layers)
         assert max(counts) <= waiting_push.MAX_MEMBER_REQUESTS
@@ -175,16 +173,17 @@ async def test_fetching_starts_before_all_blobs_have_been_checked(
         digests = [Digest.parse(await eu.push(content)) for content in (b"one", b"two")]
         for content in (b"one", b"two"):
             await us.record_blob(content, eu.store_id)
-        confirm, had_first = us.blobs.confirm, list[bool]()
+        confirm, has_first = us.blobs.confirm, threading.Event()
 
-        def recording_confirm(digest: Digest, size_bytes: int) -> bool:
-            if digest == digests[1]:
-                had_first.append(us.blobs.contains(digests[0]))
+        def slow_confirm(digest: Digest, size_bytes: int) -> bool:
+            assert digest == digests[0] or has_first.wait(TIMEOUT_SECONDS)
             return confirm(digest, size_bytes)
 
-        monkeypatch.setattr(us.blobs, "confirm", recording_confirm)
-        answer = await store_copies(us, dict.fromkeys(digests, 3), 600)
-        assert (answer.stored, {*had_first}) == (tuple(map(str, digests)), {True})
+        monkeypatch.setattr(us.blobs, "confirm", slow_confirm)
+        copying = asyncio.create_task(store_copies(us, dict.fromkeys(digests, 3), 600))
+        await until(lambda: us.blobs.contains(digests[0]))
+        has_first.set()
+        assert sorted((await copying).stored) == sorted(map(str, digests))
 
 
 @on_uvloop
@@ -205,40 +204,6 @@ async def test_unknown_blobs_are_looked_up_in_batches(
         answer = await store_copies(us, blobs, 0.5)
         assert answer.stored == ()
         assert len(reads) < 20
-
-
-class CountingFetcher:
-    """A fake replicator that stores nothing and records the peak number of concurrent fetches."""
-
-    def __init__(self) -> None:
-        self.active = self.peak = 0
-
-    async def fetch(self, request: BlobRequest) -> None:
-        self.active += 1
-        self.peak = max(self.peak, self.active)
-        await asyncio.sleep(0.01)
-        self.active -= 1
-
-    async def prefetch(self, requests) -> bool:
-        return False
-
-    async def report(self) -> None:
-        return None
-
-
-@pytest.mark.parametrize(("gateways", "most"), [(1, 4), (8, 2), (64, 1)])
-@on_uvloop
-async def test_copy_fetches_leave_capacity_for_client_pulls(
-    cluster: InProcessCluster, gateways: int, most: int
-) -> None:
-    async with two_regions(cluster) as (eu, us):
-        contents = [b"%d of them" % number for number in range(10)]
-        digests = {Digest.parse(await us.record_blob(content, eu.store_id)): len(content) for content in contents}
-        fetcher = CountingFetcher()
-        state = us.directory / "state"
-        member = ThisMember("us", "us", state=state, blobs=us.blobs, replicator=fetcher, gateways=gateways)
-        assert (await store_copies(Mock(management=Mock(this_member=member)), digests, 20.0)).stored == ()
-        assert fetcher.peak == most
 
 
 @on_uvloop
@@ -321,10 +286,10 @@ async def test_unreachable_region_is_replaced_until_too_few_remain(
         await push_manifest(eu, image(layer))
         assert await ap.has_blob(layer)
         await ap.stop_peer_api()
-        monkeypatch.setattr("replication.durability.quorum.UNRESPONSIVE_SECONDS", 0.3)
+        monkeypatch.setattr("replication.copies.quorum.LATE_SECONDS", 0.3)
         # The deadline is longer than the client's timeout, so a response proves that the push failed early.
         await set_policy((eu, us, ap), durable(deadline_seconds=600, rules=(preferred,)))
-        response = await put_manifest(eu, image(layer), "v2")
+        response = await put_manifest(eu, image(await eu.push(b"while both are gone")), "v2")
         assert response.status_code == 503
         assert "fewer can store them now" in response.json()["errors"][0]["message"]
 
@@ -334,8 +299,9 @@ async def test_quorum_failure_logs_reason_for_each_member(
     cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     cluster.regions["ap"] = "us"
-    async with three_regions(cluster, durable(3)) as nodes:
+    async with three_regions(cluster, ReplicationPolicy()) as nodes:
         await push_blobs(nodes, EMPTY)
+        await set_policy(nodes, durable(3))
         assert (await put_manifest(nodes[0], image(EMPTY))).status_code == 503
         (log_fields,) = (vars(record) for record in caplog.records if record.message == "push_quorum_failed")
         assert log_fields["members"].keys() == {"us", "ap"}
@@ -360,7 +326,7 @@ async def test_slow_confirmations_are_reported_over_several_responses(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Confirmation is slow on a bucket. Without partial responses, the caller would time out and make no progress."""
-    monkeypatch.setattr("node.cluster.keeping.CONFIRM_SECONDS", 0.5)
+    monkeypatch.setattr("node.cluster.keeping.LATE_SECONDS", 0.5)
     async with two_regions(cluster) as (eu, _):
         contents = [b"%d of them" % number for number in range(30)]
         digests = await asyncio.gather(*map(eu.push, contents))

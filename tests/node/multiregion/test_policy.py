@@ -238,7 +238,7 @@ async def test_queued_fetch_is_denied_even_if_source_has_stale_policy(cluster: I
 
 
 @on_uvloop
-@pytest.mark.usefixtures("no_hedging", "fetch_whole_pieces")
+@pytest.mark.usefixtures("fetch_whole_pieces")
 async def test_new_residency_rule_aborts_readers_without_logging_errors(
     cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -24,7 +24,7 @@ from tests.support.gateway.replication import blob_url, peer_routes
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("fetch_whole_pieces", "no_hedging")]
+pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("fetch_whole_pieces")]
 
 
 async def blob_requests(node: ClusterNode, at_least: int) -> list[RequestRecord]:

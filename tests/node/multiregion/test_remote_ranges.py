@@ -15,7 +15,7 @@ from tests.support.gateway.replication import blob_url
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("fetch_whole_pieces", "no_hedging")]
+pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("fetch_whole_pieces")]
 
 
 @on_uvloop

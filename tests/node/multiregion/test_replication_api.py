@@ -44,7 +44,7 @@ async def push_image(node: ClusterNode, tag: str, *layers: bytes) -> str:
 
 
 @on_uvloop
-@pytest.mark.usefixtures("no_hedging", "fetch_whole_pieces")
+@pytest.mark.usefixtures("fetch_whole_pieces")
 async def test_status_reports_transfer_in_progress(cluster: InProcessCluster) -> None:
     content = bytes(range(256)) * (3 * 4096)
 

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+from itertools import chain
+
 import pytest
 
 from chaos.harness.images import digest_of
 from consensus.model.names import Digest
 from consensus.model.policy import BandwidthLimit, DurabilityRule, ReplicationPolicy, ResidencyRule
-from node.registry.durability import gate, targets
+from node.registry.durability import gate
+from node.replicator.rpc import ReplicatorClient
 from tests.support.content import MIB, noise
 from tests.support.gateway.cluster import REPOSITORY, set_roles
 from tests.support.gateway.node import image
@@ -23,6 +27,7 @@ from tests.support.gateway.replication import (
 )
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
+from tests.support.work.steps import record_calls
 
 pytestmark = pytest.mark.e2e
 
@@ -203,28 +208,27 @@ async def test_layer_that_is_pushed_again_after_its_deletion_is_recorded_at_once
         assert eu.state_reader.read_blocking(lambda txn: txn.repositories_with(Digest.parse(digest), 1)) == [REPOSITORY]
 
 
-@pytest.mark.parametrize(("size_bytes", "is_near"), [(20_000, False), (200_000, True)])
+@pytest.mark.parametrize("round_trip", [0.0, 0.08])
 @on_uvloop
-async def test_small_layers_travel_within_the_request_for_their_copies(cluster, monkeypatch, size_bytes, is_near):
-    monkeypatch.setattr("node.cluster.this_member.ThisMember.is_near", lambda *_: is_near)
-    monkeypatch.setattr(targets, "SENDING_WAIT_SECONDS", 600.0)
-    async with default_cluster(cluster) as (eu, us, _):
-        layer = noise(size_bytes, "sent")
-        assert await push(eu, layer) == ""
-        assert await names_with(layer, us) == ["us"]
-        assert "peer_blob" not in peer_routes(eu)
-
-
-@on_uvloop
-async def test_busy_gateway_sends_the_small_layers_of_a_push_to_a_near_member_in_one_request(cluster, monkeypatch):
-    monkeypatch.setattr("node.cluster.this_member.ThisMember.is_near", lambda *_: True)
-    monkeypatch.setattr("node.load.gateway.GatewayQueue.is_busy", lambda *_: True)
-    monkeypatch.setattr("node.runtime.shared_tick.TICK_MS", 1)
+async def test_small_layers_that_arrive_together_take_one_request_and_no_call_to_a_replicator(
+    cluster, monkeypatch, round_trip
+):
+    monkeypatch.setattr("node.runtime.faults.FaultFile.link_delay", lambda *_: round_trip)
     monkeypatch.setattr("node.registry.intents.writer.BATCH_SECONDS", 600)
-    async with default_cluster(cluster) as (eu, us, _):
-        layers = [noise(size_bytes, "batched") for size_bytes in (50_000, 100_000, 200_000)]
-        for content in (b"opens an intent", EMPTY, *layers):
-            await eu.push(content)
-        assert "warning" not in (await put_manifest(eu, image(*layers), "v1")).headers
-        assert [await names_with(layer, us) for layer in layers] == [["us"]] * 3
-        assert (peer_routes(us).count("keep"), "peer_blob" in peer_routes(eu)) == (1, False)
+    monkeypatch.setattr("replication.copies.uploads.LINGER_SECONDS", 600)  # However slowly this machine uploads.
+    async with default_cluster(cluster) as (eu, us, ap):
+        await push(eu, b"opens an intent")
+        await until(lambda: copy_requests(us))
+        requests_before = [len(peer_routes(node)) for node in (eu, us, ap)]
+        calls = [record_calls(monkeypatch, ReplicatorClient, name) for name in ("_stream", "_try_send")]
+
+        layers = [noise(200_000, f"sent {number}") for number in range(5)]
+        await asyncio.gather(*map(eu.push, layers))
+        assert "warning" not in (await put_manifest(eu, image(*layers), "v2")).headers
+        assert [await names_with(layer, us, ap) for layer in layers] == [["us"]] * 5
+        assert all(blob_locations(eu, layer) == {eu.store_id, us.store_id} for layer in layers)
+
+        await until(lambda: us.peer_recorder.started == len(us.peer_recorder.finished))
+        routes = [peer_routes(node)[before:] for node, before in zip((eu, us, ap), requests_before, strict=True)]
+        assert [route for route in chain(*routes) if route != "identity"] == ["sent_batch"]
+        assert [call for call in chain(*calls) if b"UntilInventoryChanged" not in call[1].message] == []

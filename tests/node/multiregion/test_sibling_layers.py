@@ -43,7 +43,6 @@ async def has_blobs(node: ClusterNode, *digests: str) -> bool:
 
 
 @on_uvloop
-@pytest.mark.usefixtures("no_hedging")
 async def test_pulling_one_layer_prefetches_its_siblings(cluster: InProcessCluster) -> None:
     contents = [noise(300_000, f"ahead {number}") for number in range(6)]
     async with two_regions(cluster) as (eu, us):
@@ -66,7 +65,6 @@ async def test_pulling_one_layer_prefetches_its_siblings(cluster: InProcessClust
 
 
 @on_uvloop
-@pytest.mark.usefixtures("no_hedging")
 async def test_pull_joins_prefetch_in_progress(cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ReachableBlobs, "find_unreachable", AsyncMock(return_value=[]))  # The fake peer has no HEAD.
     first, second = noise(1000, "first"), noise(1_500_000, "second")

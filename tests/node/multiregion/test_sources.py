@@ -172,7 +172,6 @@ async def assert_pulls_succeed(cluster: InProcessCluster, fault: Fault, at: int,
 
 
 @on_uvloop
-@pytest.mark.usefixtures("no_hedging")
 @pytest.mark.parametrize(("fault", "at"), fault_cases([*PROTOCOL_FAULTS, *CORRUPTION_FAULTS], OFFSETS, fast=10))
 async def test_faulty_source_is_hidden_from_clients(cluster: InProcessCluster, fault: Fault, at: int) -> None:
     await assert_pulls_succeed(cluster, fault, at)
@@ -194,13 +193,11 @@ async def test_stalled_source_does_not_block_clients(
     fault_cases([reset, trickle, flip_bit], {"first-byte": 0, "last-byte": SIZE - 1, "middle": 3 * PIECE + 5}, fast=3),
 )
 async def test_faulty_source_is_hidden_from_many_concurrent_clients(
-    cluster: InProcessCluster, fault: Fault, at: int, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, fault: Fault, at: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if fault in STALL_FAULTS:
         monkeypatch.setattr(scheduler, "SILENCE_SECONDS", 0.3)
         monkeypatch.setattr(scheduler, "WINDOW_SECONDS", 0.5)
-    else:  # If a hedged request overtook the corrupt data, the source would not be blocked.
-        request.getfixturevalue("no_hedging")
     await assert_pulls_succeed(cluster, fault, at, clients=16)
 
 
@@ -271,7 +268,6 @@ async def test_corrupt_data_from_only_source_never_reaches_client(
 
 
 @on_uvloop
-@pytest.mark.usefixtures("no_hedging")
 async def test_corrupt_small_blob_is_transparently_fetched_from_another_source(
     cluster: InProcessCluster,
 ) -> None:

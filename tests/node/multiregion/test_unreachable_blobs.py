@@ -22,7 +22,7 @@ from consensus.model.names import Digest, StoreId
 from node.cluster.inventory_db import InventoryReader
 from node.cluster.keeping import keep
 from node.registry.remote import reachability
-from node.schemas.replication import KeepRequest
+from replication.copies.messages import KeepRequest
 from replication.fetch import fetcher
 from replication.peers.client import PeerClient
 from replication.peers.messages import PeerRequest, PeerResponse

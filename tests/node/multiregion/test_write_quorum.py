@@ -17,7 +17,6 @@ from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessClus
 from tests.support.gateway.node import error_code, image
 from tests.support.gateway.replication import (
     EMPTY,
-    copy_requests,
     durable,
     push_manifest,
     put_manifest,
@@ -59,7 +58,6 @@ async def test_region_that_fails_during_push_does_not_count(cluster: InProcessCl
         await set_policy((eu, us, ap), durable())
         push_task = asyncio.create_task(put_manifest(eu, image(first, second)))
         assert await us.wait_for_blob(digest_of(first))
-        await until(lambda: copy_requests(us))
         await us.stop_peer_api()
         for content in (EMPTY, first, second):
             await ap.record_blob(content, eu.store_id)

@@ -19,9 +19,9 @@ from hypothesis import strategies as st
 from consensus.errors import LogError
 from consensus.model.names import RepositoryName
 from consensus.proposer import Proposer
+from consensus.system.backlog import Backlog
 from node.errors import ContentTooLarge, UploadOutOfOrder, UploadProgress
 from node.http.errors import ClientClosedRequest
-from node.load.backlog import Backlog
 from node.registry import upload_retries, uploads
 from node.registry.checks import AddGrant
 from node.registry.intents import writer

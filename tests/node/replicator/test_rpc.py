@@ -27,7 +27,7 @@ from replication.fetch.fetcher import BACKGROUND_TRANSFERS, MAX_PREFETCH_QUEUE, 
 from replication.fetch.outcomes import TransferRecord
 from replication.fetch.passthrough import PassthroughManager
 from replication.fetch.ratelimit import BandwidthLimiter
-from replication.fetch.sources import BlobRequest, ReplicatorUnavailable
+from replication.fetch.sources import MAX_MESSAGE_PARTS_BYTES, BlobRequest, ReplicatorUnavailable, message_batches
 from replication.stores import BlobDenied, StoreError, StoreFull
 from tests.support.content import noise
 from tests.support.replication.fetching import PIECE, STORE, GatedSource, empty_store
@@ -160,9 +160,9 @@ LARGE = 2**62
 def test_largest_prefetch_batch_fits_into_a_message() -> None:
     """Many blobs stay just below the limit on part digests, and the last one has the most parts possible."""
     sources = (StoreId("0" * 32),) * MAX_MEMBERS
-    sizes = [rpc.MAX_PREFETCH_PARTS_BYTES // rpc.MAX_PREFETCH_BLOBS] * (rpc.MAX_PREFETCH_BLOBS - 1)
+    sizes = [MAX_MESSAGE_PARTS_BYTES // rpc.MAX_PREFETCH_BLOBS] * (rpc.MAX_PREFETCH_BLOBS - 1)
     sizes.append(MAX_PARTS * PART_DIGEST_BYTES)
-    (batch,) = rpc._batches(
+    (batch,) = message_batches(
         [BlobRequest(Digest.parse(LONGEST_DIGEST), LARGE, sources, bytes(size), LARGE) for size in sizes]
     )
     assert len(rpc._Service.prefetch.request(batch).message) <= MAX_MESSAGE_BYTES

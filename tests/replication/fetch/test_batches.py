@@ -14,15 +14,16 @@ from consensus.model.policy import BandwidthLimit
 from node.storage import download_files, filesystem
 from node.storage.downloads import FilesystemDownloads, discard_partial_copies
 from node.storage.filesystem import FilesystemStore
-from replication.fetch import batches, ledbat
+from replication.fetch import batches
 from replication.fetch.fetcher import Fetcher
 from replication.fetch.outcomes import TransferRecord
 from replication.fetch.ratelimit import BandwidthLimiter
 from replication.fetch.sources import BlobRequest, Priority
 from replication.peers.directory import PeerProtocolError
-from replication.peers.messages import MAX_BATCH_BLOBS, BatchedBlob, TransferReason
-from replication.stores import BlobDenied
-from tests.support.content import noise
+from replication.peers.link import FIRST_BYTES
+from replication.peers.messages import BLOB_OMITTED, BLOB_SENT, MAX_BATCH_BLOBS, BatchedBlob, TransferReason
+from replication.stores import BlobDenied, StoreFailed
+from tests.support.content import noise, typed_digest
 from tests.support.replication.fetching import OTHER, STORE, GatedSource, bandwidth_limiter, follow, until_idle
 from tests.support.waiting import until
 
@@ -46,18 +47,12 @@ class BatchingSource(GatedSource):
             for request in requests
         ]
 
-    @asynccontextmanager
-    async def stream_batch(
-        self, store: StoreId, blobs: Sequence[BatchedBlob]
-    ) -> AsyncIterator[AsyncIterator[bytes | None]]:
+    async def stream_batch(self, store: StoreId, blobs: Sequence[BatchedBlob]) -> AsyncIterator[bytes]:
         self.batches.append(blobs)
         await self.open_batches.wait()
-        yield self._contents(store, blobs)
-
-    async def _contents(self, store: StoreId, blobs: Sequence[BatchedBlob]) -> AsyncIterator[bytes | None]:
         for blob in blobs[: self.max_blobs]:
             content = bytes(blob.size_bytes) if store in self.corrupt else self.contents[Digest.parse(blob.digest)]
-            yield None if store in self.empty else content
+            yield BLOB_OMITTED if store in self.empty else BLOB_SENT + content
         if len(blobs) > self.max_blobs:
             raise PeerProtocolError("the response ended")
 
@@ -68,12 +63,19 @@ async def batching_fetcher(
     source: BatchingSource,
     limiter: BandwidthLimiter | None = None,
     check_allowed: Callable[[Digest], None] = lambda _: None,
+    is_wanted: Callable[[Digest], bool] = lambda _: True,
 ) -> AsyncIterator[tuple[Fetcher, list[TransferRecord]]]:
     records: list[TransferRecord] = []
     directory = store.directory.parent / "downloads"
     downloads = FilesystemDownloads.open(directory, store, incarnation="1", check_allowed=check_allowed)
     async with Fetcher(
-        source, store, downloads, observe=records.append, limiter=limiter, batch_source=source
+        source,
+        store,
+        downloads,
+        observe=records.append,
+        limiter=limiter or bandwidth_limiter(),
+        batch_source=source,
+        is_wanted=is_wanted,
     ) as fetcher:
         yield fetcher, records
 
@@ -96,17 +98,17 @@ async def test_backlog_takes_one_request_for_each_full_batch(store: FilesystemSt
     assert not list((store.directory.parent / "downloads").iterdir())
 
 
-async def test_batches_are_pipelined_within_the_window_and_projects_take_turns(store: FilesystemStore) -> None:
+async def test_batches_are_pipelined_within_the_limit_and_projects_take_turns(store: FilesystemStore) -> None:
     source = BatchingSource()
     source.open_batches.clear()
     copies = [*source.copies(200, 16 * 1024, "flood"), *source.copies(1, 16 * 1024, "quiet")]
     async with batching_fetcher(store, source) as (fetcher, _):
         fetcher.prefetch(copies)
         assert copies[-1].digest in fetcher._batches.digests
-        queue = fetcher._limiter._queues[STORE].background
-        await until(lambda: len(queue._waiting) + len(source.batches) == batches.MAX_BATCHES)
-        assert sum(blob.size_bytes for batch in source.batches for blob in batch) == ledbat.MIN_WINDOW_BYTES
-
+        link = fetcher._limiter.link_of(STORE)
+        await until(lambda: len(link._waiting) + len(source.batches) == len(fetcher._batches._tasks))
+        assert len(source.batches) > 1
+        assert sum(blob.size_bytes for batch in source.batches for blob in batch) <= FIRST_BYTES
         await follow(fetcher, copies[-1])  # A reader does not wait for the batch.
 
 
@@ -135,7 +137,7 @@ async def test_blobs_of_a_failed_batch_get_transfers(
         max_blobs=4 if fault == "broken response" else MAX_BATCH_BLOBS,
     )
     if fault == "no response":
-        monkeypatch.setattr(batches, "RESPONSE_SECONDS", 0.01)
+        monkeypatch.setattr(batches, "STALL_SECONDS", 0.01)
         source.open_batches.clear()
     async with batching_fetcher(store, source) as (fetcher, records):
         fetcher.prefetch(source.copies(10))
@@ -144,7 +146,7 @@ async def test_blobs_of_a_failed_batch_get_transfers(
     assert len({digest for _, digest in source.requests}) == (6 if fault == "broken response" else 10)
 
 
-async def test_store_that_serves_no_batches_is_not_asked_again_at_once(store: FilesystemStore) -> None:
+async def test_failed_batch_does_not_turn_batches_off(store: FilesystemStore) -> None:
     source = BatchingSource(max_blobs=0)
     copies = source.copies(2)
     async with batching_fetcher(store, source) as (fetcher, records):
@@ -152,7 +154,7 @@ async def test_store_that_serves_no_batches_is_not_asked_again_at_once(store: Fi
         await until(lambda: records)
         fetcher.prefetch(copies[1:])
         await until(lambda: len(records) == 2)
-    assert len(source.batches) == 1
+    assert len(source.batches) == 2
     assert has_all(store, source)
 
 
@@ -191,12 +193,14 @@ async def test_purge_stops_a_blob_that_is_on_its_way(store: FilesystemStore, sto
     source.open_batches.clear()
     source.open.clear()
     purged, kept = source.copies(2)
-    async with batching_fetcher(store, source) as (fetcher, _):
+    wanted = {purged.digest, kept.digest}
+    async with batching_fetcher(store, source, is_wanted=wanted.__contains__) as (fetcher, _):
         fetcher.prefetch([purged, kept])
         await until(lambda: source.batches)
+        wanted.remove(purged.digest)
         discard_partial_copies(store.directory.parent, {purged.digest})
         source.open_batches.set()
-        await until(lambda: source.requests)
+        await until(lambda: not fetcher._batches._tasks)
         assert (store.contains(purged.digest), store.contains(kept.digest)) == (False, True)
 
 
@@ -204,10 +208,23 @@ async def test_files_that_a_crash_has_left_expire(store: FilesystemStore) -> Non
     directory = store.directory.parent / "downloads"
     downloads = FilesystemDownloads.open(directory, store, incarnation="1")
     (copy,) = BatchingSource().copies(1)
-    async with downloads.open_batch({copy.digest: copy.size_bytes}):
-        assert await downloads.remove_expired(3600) == 0
-        assert await downloads.remove_expired(-60) == 1
-        assert not list(directory.iterdir())
+    downloads._begin_whole(copy.digest, copy.size_bytes).release()
+    assert await downloads.remove_expired(3600) == 0
+    assert await downloads.remove_expired(-60) == 1
+    assert not list(directory.iterdir())
+
+
+async def test_purge_fails_while_a_small_blob_is_being_stored(store: FilesystemStore) -> None:
+    downloads = FilesystemDownloads.open(store.directory.parent / "downloads", store, incarnation="1")
+
+    def purge(digest: Digest) -> bool:
+        with pytest.raises(StoreFailed, match="still being downloaded"):
+            discard_partial_copies(store.directory.parent, {digest})
+        return False
+
+    with pytest.raises(BlobDenied):
+        await downloads.store_whole(typed_digest(b"purged"), b"purged", purge)
+    assert not list((store.directory.parent / "downloads").iterdir())
 
 
 async def test_a_backlog_takes_few_batches_while_a_client_waits(store: FilesystemStore) -> None:

@@ -22,6 +22,9 @@ class MemoryReader:
     read_ahead_stop: int = 0
     lengths: list[int] = field(default_factory=list)
 
+    def expect(self, stop: int) -> None:
+        self.read_ahead_stop = stop
+
     async def read(self, offset: int, length: int) -> bytes:
         self.lengths.append(length)
         return self.content[offset : offset + length]

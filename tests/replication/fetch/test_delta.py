@@ -90,8 +90,7 @@ class Region:
         return self.bases
 
     async def add_base(self, content: bytes) -> None:
-        async with self.downloads.open_batch({typed_digest(content): len(content)}) as batch:
-            await batch.commit(typed_digest(content), content)
+        await self.downloads.store_whole(typed_digest(content), content, lambda _: True)
         self.bases.append(typed_digest(content))
 
     def transfer(self, content: bytes, **changes: object) -> Transfer:

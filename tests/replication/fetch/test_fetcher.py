@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import os
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import replace
 
 import pytest
 
 from consensus.model.names import StoreId
 from node.storage.filesystem import FilesystemStore
+from replication.copies.receiving import fetch_copies
 from replication.fetch import fetcher as fetcher_module
 from replication.fetch import scheduler
+from replication.fetch.fetcher import MAX_TRANSFERS
 from replication.fetch.sources import (
     BlobLost,
     BlobRequest,
@@ -405,3 +407,17 @@ async def test_a_late_source_that_sends_other_blobs_is_not_abandoned(store: File
         await until_idle(fetcher)
     assert "busy" in records[-1].source_errors
     assert "stalled" not in records[-1].source_errors
+
+
+async def test_second_copies_of_all_projects_leave_slots_for_pulls(store: FilesystemStore) -> None:
+    source = GatedSource()
+    copies = [
+        replace(source.add(b"%d" % number), reason=TransferReason(TransferCause.SECOND_COPY, f"project-{number}/app"))
+        for number in range(MAX_TRANSFERS)
+    ]
+    async with running_fetcher(store, source) as (fetcher, _), aclosing(fetch_copies(fetcher, copies)) as updates:
+        assert (await anext(updates)).is_queued
+        assert not fetcher.subscribe(source.add(b"pulled"), 0, 1).transfer.is_queued
+        source.open.set()
+        stored = [digest async for progress in updates for digest in progress.stored]
+    assert sorted(stored) == sorted(copy.digest for copy in copies)

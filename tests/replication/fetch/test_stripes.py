@@ -11,10 +11,9 @@ from unittest.mock import Mock
 import pytest
 
 from consensus.model.names import Digest, StoreId
-from consensus.model.policy import BandwidthLimit
 from node.storage.downloads import FilesystemDownloads
 from node.storage.filesystem import FilesystemStore
-from replication.fetch import ledbat, stripes
+from replication.fetch import stripes
 from replication.fetch.fetcher import Fetcher
 from replication.fetch.ratelimit import BandwidthConsumer, BandwidthLimiter
 from replication.fetch.sources import BlobRequest, Priority
@@ -105,7 +104,7 @@ async def test_small_image_is_requested_at_once_in_two_windows_per_connection(
         (10**6, float("inf"), Priority.PREFETCH, 1),
         (stripes.MIN_STRIPE_BYTES, 0.08, Priority.PREFETCH, 1),
         (5 * MIB, 0.08, Priority.PREFETCH, 5),
-        (ledbat.MIN_SLICE_BYTES, 0.08, Priority.POLICY, 1),
+        (10**6, 0.08, Priority.POLICY, 1),
     ],
     ids=["near", "unknown distance", "tiny", "large", "copy"],
 )
@@ -115,14 +114,13 @@ async def test_only_small_distant_blobs_are_striped(
     source = DistantSource(rtt=rtt)
     async with striping_fetcher(store, source) as fetcher:
         fetcher.prefetch([replace(source.add(noise(size_bytes, "blob")), priority=priority, is_for_cache=True)])
-        await until(lambda: source.requested_bytes >= min(size_bytes, ledbat.FIRST_PULL_WINDOW_BYTES))
+        await until(lambda: source.requested_bytes >= size_bytes)
         assert len(source.ranges) == requests
 
 
 async def test_copies_do_not_enlarge_the_stripes_of_a_pull(store: FilesystemStore) -> None:
     source = DistantSource()
-    limiter = bandwidth_limiter(BandwidthLimit(bytes_per_second=1024 * MIB))  # Copies are striped only under a limit.
-    async with striping_fetcher(store, source, limiter) as fetcher:
+    async with striping_fetcher(store, source) as fetcher:
         fetcher.prefetch([replace(source.add(noise(3 * MIB, "copy")), priority=Priority.POLICY)])
         await until(lambda: source.requested_bytes == 3 * MIB)
         source.ranges.clear()
@@ -135,7 +133,7 @@ async def test_stripes_wait_for_the_bandwidth_limit(store: FilesystemStore) -> N
     source, granted = DistantSource(), [0]
 
     class Limiter(BandwidthLimiter):
-        def max_slice_bytes(self, consumer: BandwidthConsumer, *stores: StoreId) -> int:
+        def _slice_bytes(self, consumer: BandwidthConsumer, store: StoreId) -> int:
             return 256 * 1024
 
         async def acquire(self, consumer: BandwidthConsumer, store: StoreId, count: int) -> None:
@@ -203,11 +201,9 @@ def test_many_blobs_are_not_striped() -> None:
 @pytest.mark.parametrize(("latency", "is_striped"), [(0.08, True), (0.5, False)])
 async def test_backlog_on_a_path_with_a_long_queue_is_not_striped(store: FilesystemStore, latency, is_striped) -> None:
     source = DistantSource()
-    limiter = BandwidthLimiter()
-    path = limiter._queues[STORE].pulls.window._path
-    for seconds in (0.08, *4 * [latency]):
-        path.record(seconds, 0)
-
+    limiter = bandwidth_limiter()
+    for _ in range(4):
+        limiter.link_of(STORE).record_round_trip(latency, 0.08)
     async with striping_fetcher(store, source, limiter) as fetcher:
         fetcher.prefetch([source.add(noise(100_000, "first"))])
         await until(lambda: source.requested_bytes == 100_000)

@@ -7,7 +7,7 @@ import math
 from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 import pytest
 
@@ -15,7 +15,7 @@ from consensus.model.names import Digest, StoreId
 from consensus.system import clock
 from node.storage.filesystem import FilesystemStore
 from replication.fetch import fetcher as fetcher_module
-from replication.fetch.sources import BlobRequest, Priority
+from replication.fetch.sources import BlobRequest
 from replication.peers.client import BlobStream
 from replication.peers.messages import NO_REASON, TransferReason
 from tests.support.replication.fetching import OTHER, STORE, GatedSource, follow, running_fetcher, transfers, until_idle
@@ -65,22 +65,6 @@ async def test_planned_blobs_are_all_fetched_with_bounded_concurrency(store: Fil
         assert [record.outcome for record in records] == ["stored"] * 20
         fetcher.start_background()
         assert fetcher.status.transfers == 0
-
-
-@pytest.mark.e2e
-@pytest.mark.parametrize(
-    ("size_bytes", "at_once"), [(fetcher_module.SMALL_COPY_BYTES, 8), (fetcher_module.SMALL_COPY_BYTES + 1, 2)]
-)
-@on_virtual_time_with_threads
-async def test_more_copies_run_at_once_if_they_are_small(store: FilesystemStore, size_bytes: int, at_once: int) -> None:
-    gate = GatedSource()
-    copies = [replace(gate.add(bytes([number]) * size_bytes), priority=Priority.POLICY) for number in range(10)]
-    async with running_fetcher(store, gate) as (fetcher, records):
-        fetcher.prefetch(copies)
-        assert [transfer.max_requests > 0 for transfer in transfers(fetcher)] == [True] * at_once
-        gate.open.set()
-        await until_idle(fetcher)
-        assert [record.outcome for record in records] == ["stored"] * 10
 
 
 @on_virtual_time_with_threads

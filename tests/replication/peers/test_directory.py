@@ -91,8 +91,8 @@ async def test_invalidated_member_keeps_last_known_identity() -> None:
     peers.invalidate("eu")
     assert peers.find_cached_by_store(StoreId("s1")) is None
     assert peers.last_known["eu"].store_id == "s1"
-    assert peers.region_of(StoreId("s1")) == "region"  # Bandwidth limits depend on the region.
-    assert peers.region_of(StoreId("s2")) is None
+    assert peers.last_identity(StoreId("s1")).region == "region"  # Bandwidth limits depend on the region.
+    assert peers.last_identity(StoreId("s2")) is None
 
 
 @on_virtual_time

@@ -25,7 +25,7 @@ from node.cluster.members import publish_store
 from node.cluster.settings import SETTINGS_KIND
 from node.features.loaded import OPERATIONS
 from node.resources.kinds import SINGLETON_NAME
-from node.schemas.replication import KeepRequest, KeepResponse
+from replication.copies.messages import KeepRequest, KeepResponse
 from tests.support.content import typed_digest
 from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster, set_roles, two_regions
 from tests.support.gateway.node import RequestRecorder, remember
@@ -132,7 +132,7 @@ def peer_routes(node: ClusterNode) -> list[str]:
 
 def copy_requests(node: ClusterNode) -> int:
     """Return how many requests to store copies the node has finished."""
-    return peer_routes(node).count("keep")
+    return peer_routes(node).count("keep") + peer_routes(node).count("sent_batch")
 
 
 @asynccontextmanager

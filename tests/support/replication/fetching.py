@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -21,6 +22,7 @@ from replication.fetch.transfer import Transfer
 from replication.fetch.work_source import WorkSource
 from replication.peers.client import BlobStream
 from replication.peers.directory import PeerBlobNotFound, PeerUnreachable
+from replication.peers.link import LinkLimit
 from replication.peers.messages import NO_REASON, TransferReason
 from tests.support.content import MIB, single_chunk, typed_digest
 from tests.support.waiting import until
@@ -126,7 +128,7 @@ class FakeConsumer:
 
 def bandwidth_limiter(*limits: BandwidthLimit, hour: int = 0) -> BandwidthLimiter:
     """Return the limiter of the region `us`, configured with these limits at that hour of the day."""
-    limiter = BandwidthLimiter("us", REGION_OF_STORE.get)
+    limiter = BandwidthLimiter("us", REGION_OF_STORE.get, defaultdict(LinkLimit).__getitem__)
     limiter.configure(limits, hour * 3_600_000)
     return limiter
 
@@ -152,7 +154,13 @@ async def running_fetcher(
         store.directory.parent / "downloads", store, incarnation="1", check_allowed=check_allowed
     )
     fetcher = Fetcher(
-        source, store, downloads, observe=records.append, cache_index=cache_index, work_source=work_source
+        source,
+        store,
+        downloads,
+        observe=records.append,
+        limiter=bandwidth_limiter(),
+        cache_index=cache_index,
+        work_source=work_source,
     )
     async with asyncio.timeout(seconds), fetcher:
         yield fetcher, records

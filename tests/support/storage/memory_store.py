@@ -17,6 +17,7 @@ from consensus.system import clock, entropy
 from replication.stores import (
     NO_OWNER,
     BlobNotFound,
+    BlobReader,
     DigestMismatch,
     ReceivedBody,
     RecordBlob,
@@ -27,7 +28,7 @@ from replication.stores import (
 )
 
 
-class MemoryReader:
+class MemoryReader(BlobReader):
     """A BlobReader on a bytes object."""
 
     def __init__(self, content: bytes) -> None:

@@ -34,7 +34,8 @@ async def main(data: Path, server: SeaweedServer) -> None:
         size_bytes = (await upload.commit(Digest("sha256", expected.hexdigest()))).size_bytes
         reader = await store.open(Digest("sha256", expected.hexdigest()))
         assert isinstance(reader, BucketReader)
-        reader.read_ahead_stop, actual = size_bytes, hashlib.sha256()
+        reader.expect(size_bytes)
+        actual = hashlib.sha256()
         for offset in range(0, size_bytes, MIB):
             actual.update(await reader.read(offset, MIB))
         assert actual.digest() == expected.digest()

@@ -13,6 +13,7 @@ from node.features.external.client.session import RegistrySession, RemoteError, 
 from node.features.external.upstreams.kinds import UPSTREAM, UpstreamRoute
 from node.management.services import Services
 from replication.fetch.sources import TransferAborted
+from replication.stores import BlobReader
 
 _closing: set[asyncio.Task[None]] = set()
 
@@ -46,8 +47,10 @@ class RouteClients:
             await close()
 
 
-class DirectReader:
+class DirectReader(BlobReader):
     """A `BlobReader` on an upstream's blob. The last bytes of a whole blob are returned only if its digest matches."""
+
+    size_bytes = 0
 
     def __init__(
         self, client: RegistryClient, repository: RepositoryName, digest: Digest, size_bytes: int, *, is_whole: bool

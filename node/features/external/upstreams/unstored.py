@@ -68,7 +68,7 @@ class _FollowedJob:
             return None
         with suppress(UploadNotFound):
             if self._replicator:
-                upload_id = await self._replicator.locate_prefetched_upload(upload)
+                upload_id = await self._replicator.locate_followed_upload(upload)
             else:
                 upload_id = self._services.registry.uploads.verify_id(RepositoryName(upload.repository), upload.token)
             return await self._uploads.reader(upload_id, offset, 0)
@@ -87,7 +87,7 @@ class _FollowedJob:
             raise TransferAborted(str(error), digest) from error
 
         if self._replicator and self._upload:  # The fetcher continues where the copy ends.
-            await self._replicator.prefetch_upload(self._upload, blob)
+            await self._replicator.adopt_upload(self._upload, blob)
         return await registry.open_blob(grant, self._size_bytes, offset, stop)
 
     async def _read_range(self, start: int, stop: int) -> bytes:

@@ -41,8 +41,9 @@ from node.features.operations.warming.schemas import Warming, WarmingProgress
 from node.features.operations.warming.survey import RegionUnreachable, Survey, summarize
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.drains import DRAINS
-from node.schemas.replication import MAX_DIGESTS, CopyPriority, DigestsRequest, KeepRequest, KeepResponse
+from node.schemas.replication import MAX_DIGESTS, DigestsRequest
 from node.units import format_count
+from replication.copies.messages import CopyPriority, KeepRequest, KeepResponse
 from replication.peers.messages import TransferCause
 from replication.placement.eta import EtaEstimator
 from replication.placement.planner import ClusterMember

@@ -8,7 +8,9 @@ from typing import NamedTuple
 
 from consensus.model.names import StoreId
 from consensus.state.commands.blobs import BlobCopy
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
+from consensus.system.hold import HOLD_SECONDS
 from consensus.system.tasks import run_all
 from consensus.system.turns import in_turns
 from node.cluster.copy_records import CopyRecorder
@@ -16,18 +18,13 @@ from node.cluster.keeping import blob_sizes, request_copies
 from node.features.placement.copies.metrics import COPY_TIMEOUTS
 from node.features.placement.copies.queries import load_blobs
 from node.management.controllers import ControllerContext
-from node.schemas.replication import (
-    CopyPriority,
-    KeepRequest,
-    KeepResponse,
-)
+from replication.copies.messages import CopyPriority, KeepRequest, KeepResponse
+from replication.copies.targets import is_left_to_push
 from replication.placement.planner import Blob, ClusterMember, Layout, plan_copies
-from replication.placement.rules import waits_by_default
 
 BATCH_SIZE = 256  # The number of blobs in one request to a member.
 STEP_SIZE = 8 * BATCH_SIZE  # The number of blobs that are handled in one step, whose requests are concurrent.
 MAX_UNRECORDED = 2 * STEP_SIZE  # No step starts while the records of this many copies are on their way to the log.
-HEAD_START_SECONDS = 2.0  # A push that waits for the second copy of a new blob gets this long to make and record it.
 REQUEUE_SECONDS = 2.0  # In a step of several requests, a member is asked to fetch a blob only this often.
 MAX_POLL_SECONDS = 2.0  # The longest interval between two requests about the same blob.
 STALL_SECONDS = 30.0  # Other members are preferred to one that has received nothing for this long.
@@ -96,9 +93,16 @@ class Copier:
         due = self._take_due(now)
         # A record that is applied during the read may be missing from its result.
         unrecorded = set(self._recorder.unrecorded)
-        self._read_index, blobs = await self._context.read_local(
-            lambda txn: (txn.applied, load_blobs(txn, list(due), layout.may_need_copy))
-        )
+        may_be_waiting = {
+            blob_id for blob_id, pending in due.items() if pending.project and now < pending.added_at + HOLD_SECONDS
+        }
+
+        def read(txn: ReadTxn) -> tuple[int, list[Blob], set[int]]:
+            blobs = load_blobs(txn, list(due), layout.may_need_copy)
+            new = [blob for blob in blobs if blob.id in may_be_waiting and is_left_to_push(layout, blob)]
+            return txn.applied, blobs, {blob.id for blob in new if not txn.manifests_referencing(blob.digest, 1)}
+
+        self._read_index, blobs, left_to_push = await self._context.read_local(read)
 
         batches = defaultdict[tuple[ClusterMember, bool], list[Blob]](
             list
@@ -118,13 +122,8 @@ class Copier:
             elif not layout.is_readable(blob.stores):
                 if targets or layout.is_lost(blob.stores):
                     unreadable.append(blob)
-            elif (
-                targets
-                and pending.project
-                and now - pending.added_at < HEAD_START_SECONDS
-                and _is_left_to_push(layout, blob)
-            ):
-                self.pending[blob.id] = pending._replace(due_at=pending.added_at + HEAD_START_SECONDS)
+            elif targets and blob.id in left_to_push:  # Its manifest queues it again.
+                self.pending[blob.id] = pending._replace(due_at=pending.added_at + HOLD_SECONDS)
             elif targets and now - pending.added_at > GIVE_UP_SECONDS:
                 self.has_skipped = True
                 COPY_TIMEOUTS.inc()
@@ -187,9 +186,3 @@ class Copier:
         elif now - previous.since > STALL_SECONDS:
             self._stalled_at[member] = now
             del self._progress[member]
-
-
-def _is_left_to_push(layout: Layout, blob: Blob) -> bool:
-    """Return whether the push of a new blob is making its second copy. The copier might choose another store for it."""
-    is_ordinary = len(blob.stores) == 1 and not layout.drained and all(not member.leaving for member in layout.members)
-    return is_ordinary and waits_by_default(layout.policy, blob.repositories[0], layout.default_copies)

@@ -36,8 +36,8 @@ from node.features.placement.residency.queries import blobs_only_in, denied_repo
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.background_reads import throttle
 from node.runtime import threads
-from node.schemas.replication import CopyPriority, KeepRequest
 from node.storage.base import age_cutoff
+from replication.copies.messages import CopyPriority, KeepRequest
 from replication.peers.messages import TransferCause
 from replication.placement.planner import SAFE_COPIES, Blob, ClusterMember, CopyPlan, Layout, plan_copies
 from replication.placement.rules import cluster_durability_of

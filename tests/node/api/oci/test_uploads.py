@@ -447,7 +447,7 @@ async def test_monolithic_post_leaves_no_upload_after_log_failure(data_dir: Path
 async def test_monolithic_post_leaves_no_upload_after_state_read_failure(
     node: InProcessNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def fail(repository: RepositoryName, signed_id: str) -> None:
+    def fail(repository: RepositoryName, signed_id: str, size_bytes: int) -> None:
         raise apsw.IOError("disk I/O error")
 
     monkeypatch.setattr(node.registry.uploads, "_listener_for", fail)

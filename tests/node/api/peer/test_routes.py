@@ -9,10 +9,12 @@ from typing import Any
 import pytest
 
 from chaos.harness.images import digest_of
+from consensus.model.policy import ReplicationPolicy, ResidencyRule
+from node.cluster.keeping import SENT_BATCH_PATH
 from node.schemas.replication import MAX_BODY_BYTES, MAX_DIGESTS
 from tests.support.gateway.cluster import InProcessCluster, first_region, two_regions
 from tests.support.gateway.node import error_code
-from tests.support.gateway.replication import peer_api_client
+from tests.support.gateway.replication import form_cluster, peer_api_client, set_policy
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
 
@@ -23,8 +25,8 @@ PRESENCE = "/meridian/peer/v1/blobs/presence"
 FETCHES = "/meridian/peer/v1/fetches"
 PLANS = "/meridian/peer/v1/plans"
 PULL_STATS = "/meridian/peer/v1/pull-stats"
-COPIES = "/meridian/peer/v1/copies"
-UPLOAD_PREFETCH = "/meridian/peer/v1/upload-mirrors"
+COPIES = "/meridian/peer/v1/keep"
+UPLOAD_MIRRORS = "/meridian/peer/v1/upload-mirrors"
 ABSENT = "sha256:" + "0" * 64
 
 
@@ -105,8 +107,8 @@ async def test_malformed_digest_lists_are_rejected(cluster: InProcessCluster) ->
         assert (response.status_code, response.json()["present"]) == (200, [])
 
 
-COPY_REQUEST = {"repository": "team/app", "blobs": [[ABSENT, 1]], "wait_seconds": 0}
-UPLOAD_PREFETCH_REQUEST = {"member": "us", "store_id": "0" * 32, "repository": "team/app", "upload_id": "0f"}
+COPY_REQUEST = {"repository": "team/app", "blobs": [[ABSENT, 1]], "priority": "demand"}
+ANNOUNCEMENT = {"member": "us", "store_id": "0" * 32, "repository": "team/app", "upload_id": "0f"}
 INVALID_REQUESTS: dict[str, list[dict[str, Any]]] = {
     PLANS: [{"policy": []}, {"policy": {"rules": [{"repositories": ["*"], "regions": ["us\n"]}]}}],
     PULL_STATS: [{"repository": 1}, {"repository": "x" * 5000}],
@@ -117,13 +119,13 @@ INVALID_REQUESTS: dict[str, list[dict[str, Any]]] = {
         {**COPY_REQUEST, "repository": "team/app\n"},
         {**COPY_REQUEST, "wait_seconds": 1e9},
     ],
-    UPLOAD_PREFETCH: [
-        {**UPLOAD_PREFETCH_REQUEST, "store_id": "0" * 32 + "\n"},
-        {**UPLOAD_PREFETCH_REQUEST, "upload_id": "0f\n"},
-        {**UPLOAD_PREFETCH_REQUEST, "upload_id": "../identity"},
-        {**UPLOAD_PREFETCH_REQUEST, "repository": "Team"},
-        {**UPLOAD_PREFETCH_REQUEST, "blob": {"digest": ABSENT, "size_bytes": 1, "parts": "AAAA"}},
-        {**UPLOAD_PREFETCH_REQUEST, "blob": {"digest": "sha256:zz", "size_bytes": 1, "parts": ""}},
+    UPLOAD_MIRRORS: [
+        {**ANNOUNCEMENT, "store_id": "0" * 32 + "\n"},
+        {**ANNOUNCEMENT, "upload_id": "0f\n"},
+        {**ANNOUNCEMENT, "upload_id": "../identity"},
+        {**ANNOUNCEMENT, "repository": "Team"},
+        {**ANNOUNCEMENT, "blob": {"digest": ABSENT, "size_bytes": 1, "parts": "AAAA"}},
+        {**ANNOUNCEMENT, "blob": {"digest": "sha256:zz", "size_bytes": 1, "parts": ""}},
     ],
 }
 
@@ -142,6 +144,23 @@ async def test_requests_with_invalid_fields_are_rejected(cluster: InProcessClust
                 response = await client.post(path, content=body)
                 assert response.status_code == 400, (path, body[:200], response.text)
             assert (await client.post(path, content=b'{"' + b"x" * MAX_BODY_BYTES)).status_code == 413
+
+
+@on_uvloop
+async def test_batch_stores_only_the_blobs_that_are_whole_intact_and_allowed(cluster: InProcessCluster) -> None:
+    contents = {"team/app": b"allowed", "team/corrupt": b"intact", "secret/app": b"denied", "team/cut": b"cut off"}
+    listing = [[digest_of(content), len(content), "", ["second_copy", name]] for name, content in contents.items()]
+    body = json.dumps({"blobs": listing}).encode() + b"\n\1allowed\1INTACT\1denied\1cut"
+    async with two_regions(cluster) as (eu, us), peer_api_client(us, cluster, cluster.endpoints["eu"].files) as client:
+        await form_cluster(eu, us)
+        denial = ResidencyRule(repositories=("secret/*",), denied_regions=("us",))
+        await set_policy([us], ReplicationPolicy(residency=(denial,)))
+
+        last_report = (await client.post(SENT_BATCH_PATH, content=body)).text.splitlines()[-1]
+        assert json.loads(last_report)["stored"] == [digest_of(b"allowed")]
+        assert [await us.has_blob(digest_of(content)) for content in contents.values()] == [True, False, False, False]
+        for invalid in (b"", b"[]\n", b'{"blobs": [["sha256:zz", 1]]}\n\1x'):
+            assert (await client.post(SENT_BATCH_PATH, content=invalid)).status_code == 400
 
 
 @on_uvloop

@@ -11,7 +11,7 @@ import pytest
 
 from consensus.model.names import Digest
 from node.registry.remote.progress import ProgressFanout
-from node.replicator.rpc import DownloadStarted, RangeComplete, RangeProgress, RangeReadable
+from node.replicator.rpc import RangeProgress
 from replication.fetch.sources import BlobRequest, SourcesUnreachable
 
 BLOB_REQUEST = BlobRequest(Digest("sha256", "1" * 64), 1000, ())
@@ -66,28 +66,28 @@ def start_reader(fanout: ProgressFanout, start: int = 0) -> tuple[list[RangeProg
 async def test_readers_share_one_subscription(calls: FakeSubscriptions, fanout: ProgressFanout) -> None:
     first, early = start_reader(fanout)
     await settle()
-    calls.queues[0].put_nowait(DownloadStarted("a", 10))
+    calls.queues[0].put_nowait(RangeProgress("a", 10))
     await settle()
     second, late = start_reader(fanout)
     await settle()
-    calls.queues[0].put_nowait(RangeReadable(20))
+    calls.queues[0].put_nowait(RangeProgress("a", 20))
     await settle()
-    calls.queues[0].put_nowait(RangeComplete("a"))
+    calls.queues[0].put_nowait(RangeProgress("a", 1000, is_complete=True))
     await asyncio.gather(early, late)
     assert len(calls.queues) == 1
-    assert first == [DownloadStarted("a", 10), RangeReadable(20), RangeComplete("a")]
+    assert first == [RangeProgress("a", 10), RangeProgress("a", 20), RangeProgress("a", 1000, is_complete=True)]
     assert second == first
 
 
 async def test_late_reader_receives_current_progress(calls: FakeSubscriptions, fanout: ProgressFanout) -> None:
     _, early = start_reader(fanout)
     await settle()
-    for message in (DownloadStarted("a", 10), RangeReadable(20), DownloadStarted("b", 0), RangeReadable(30)):
+    for message in (RangeProgress("a", 10), RangeProgress("a", 20), RangeProgress("b", 0), RangeProgress("b", 30)):
         calls.queues[0].put_nowait(message)
     await settle()
     received, late = start_reader(fanout)
     await settle()
-    assert received == [DownloadStarted("b", 30)]
+    assert received == [RangeProgress("b", 30)]
     for task in (early, late):
         task.cancel()
 
@@ -97,10 +97,10 @@ async def test_download_is_reported_even_if_completion_arrives_with_it(
 ) -> None:
     received, reader = start_reader(fanout)
     await settle()
-    for message in (DownloadStarted("a", 10), RangeReadable(1000), RangeComplete("a")):
+    for message in (RangeProgress("a", 10), RangeProgress("a", 1000), RangeProgress("a", 1000, is_complete=True)):
         calls.queues[0].put_nowait(message)
     await reader
-    assert received == [DownloadStarted("a", 1000), RangeComplete("a")]
+    assert received == [RangeProgress("a", 1000, is_complete=True)]
 
 
 async def test_different_range_gets_its_own_subscription(calls: FakeSubscriptions, fanout: ProgressFanout) -> None:

@@ -20,10 +20,7 @@ from node.registry.remote.progress import ProgressFanout
 from node.registry.remote.reader import DownloadReader
 from node.replicator.rpc import (
     CONNECT_TIMEOUT_SECONDS,
-    DownloadStarted,
-    RangeComplete,
     RangeProgress,
-    RangeReadable,
     ReplicatorClient,
 )
 from node.runtime.ipc_calls import ipc_stream, serve_calls
@@ -108,11 +105,11 @@ async def test_partly_read_download_is_never_continued_from_another_copy(
     async with open_reader(shared_blobs_dir, tmp_path, f"otherwise {restart}") as (replicator, reader):
         wrong = noise(SIZE, "wrong")
         first, other = replicator.create_download(wrong), replicator.create_download(replicator.content)
-        replicator.send(DownloadStarted(first, 1000))
+        replicator.send(RangeProgress(first, 1000))
         assert await reader.read(0, 2000) == wrong[:1000]
         replicator.commit_download(other)
-        replicator.send(*([None] if restart else []), RangeComplete("" if restart else other))
-        with pytest.raises(TransferAborted, match="replaced by another copy while it was being sent"):
+        replicator.send(*([None] if restart else []), RangeProgress("" if restart else other, SIZE, is_complete=True))
+        with pytest.raises(TransferAborted, match="replaced by another copy" if restart else "download restarted"):
             await reader.read(1000, 2000)
 
 
@@ -122,9 +119,9 @@ async def test_partly_read_download_is_never_continued_from_another_download(
     async with open_reader(shared_blobs_dir, tmp_path, "two") as (replicator, reader):
         wrong = noise(SIZE, "wrong")
         first, other = replicator.create_download(wrong), replicator.create_download(replicator.content)
-        replicator.send(DownloadStarted(first, 1000))
+        replicator.send(RangeProgress(first, 1000))
         assert await reader.read(0, 2000) == wrong[:1000]
-        replicator.send(None, DownloadStarted(other, 2000))
+        replicator.send(None, RangeProgress(other, 2000))
         with pytest.raises(TransferAborted, match="download restarted after part of the blob had been sent"):
             await reader.read(1000, 2000)
 
@@ -132,24 +129,24 @@ async def test_partly_read_download_is_never_continued_from_another_download(
 async def test_reading_continues_after_download_is_committed(shared_blobs_dir: Path, tmp_path: Path) -> None:
     async with open_reader(shared_blobs_dir, tmp_path, "becomes") as (replicator, reader):
         download = replicator.create_download(replicator.content)
-        replicator.send(DownloadStarted(download, 1000))
+        replicator.send(RangeProgress(download, 1000))
         received = await reader.read(0, 2000)
         replicator.commit_download(download)
-        replicator.send(None, RangeComplete(""))
+        replicator.send(None, RangeProgress("", SIZE, is_complete=True))
         assert received + await reader.read(len(received), SIZE) == replicator.content
 
 
 async def test_unread_download_is_replaced_from_its_start(shared_blobs_dir: Path, tmp_path: Path) -> None:
     async with open_reader(shared_blobs_dir, tmp_path, "place") as (replicator, reader):
         first, other = replicator.create_download(noise(SIZE, "wrong")), replicator.create_download(replicator.content)
-        replicator.send(DownloadStarted(first, 1000))
-        await reader.wait_ready()
-        replicator.send(None, DownloadStarted(other, 0))
+        replicator.send(RangeProgress(first, 1000))
+        await reader.wait_readable(0)
+        replicator.send(None, RangeProgress(other, 0))
         await wait_for_download(reader, other)
         reading = asyncio.create_task(reader.read(0, SIZE))
         await asyncio.sleep(0)
         assert not reading.done()
-        replicator.send(RangeReadable(500))
+        replicator.send(RangeProgress(other, 500))
         assert await reading == replicator.content[:500]
 
 
@@ -157,17 +154,17 @@ async def test_unread_download_is_replaced_from_its_start(shared_blobs_dir: Path
 async def test_removed_download_is_not_read(shared_blobs_dir: Path, tmp_path: Path, *, known: bool) -> None:
     async with open_reader(shared_blobs_dir, tmp_path, f"ended {known}") as (replicator, reader):
         if known:
-            replicator.send(DownloadStarted(replicator.create_download(noise(SIZE, "wrong")), 1000))
-            await reader.wait_ready()
+            replicator.send(RangeProgress(replicator.create_download(noise(SIZE, "wrong")), 1000))
+            await reader.wait_readable(0)
         ended, whole = replicator.create_download(replicator.content), replicator.create_download(replicator.content)
         replicator.remove_download(ended)
-        replicator.send(DownloadStarted(ended, 700), RangeReadable(800))
+        replicator.send(RangeProgress(ended, 700), RangeProgress(ended, 800))
         await wait_for_download(reader, ended)
         reading = asyncio.create_task(reader.read(0, SIZE))
         await asyncio.wait([reading], timeout=0.2)
         assert not reading.done()
         replicator.commit_download(whole)
-        replicator.send(RangeComplete(whole))
+        replicator.send(RangeProgress(whole, SIZE, is_complete=True))
         assert await reading == replicator.content
 
 
@@ -175,19 +172,19 @@ async def test_download_committed_before_opening_is_read_from_store(shared_blobs
     async with open_reader(shared_blobs_dir, tmp_path, "soon") as (replicator, reader):
         download = replicator.create_download(replicator.content)
         replicator.commit_download(download)
-        replicator.send(DownloadStarted(download, 0))
+        replicator.send(RangeProgress(download, 0))
         await wait_for_download(reader, download)
-        replicator.send(RangeComplete(download))
+        replicator.send(RangeProgress(download, SIZE, is_complete=True))
         assert await reader.read(0, SIZE) == replicator.content
 
 
 async def test_reader_that_has_read_nothing_accepts_any_complete_copy(shared_blobs_dir: Path, tmp_path: Path) -> None:
     async with open_reader(shared_blobs_dir, tmp_path, "however") as (replicator, reader):
         wrong, other = replicator.create_download(noise(SIZE, "wrong")), replicator.create_download(replicator.content)
-        replicator.send(DownloadStarted(wrong, 0))
+        replicator.send(RangeProgress(wrong, 0))
         await wait_for_download(reader, wrong)
         replicator.commit_download(other)
-        replicator.send(RangeComplete(""))
+        replicator.send(RangeProgress("", SIZE, is_complete=True))
         assert await reader.read(0, SIZE) == replicator.content
 
 
@@ -195,7 +192,7 @@ async def test_process_pause_does_not_time_out_subscription(
     shared_blobs_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with open_reader(shared_blobs_dir, tmp_path, "still") as (replicator, reader):
-        replicator.send(DownloadStarted(replicator.create_download(replicator.content), SIZE))
+        replicator.send(RangeProgress(replicator.create_download(replicator.content), SIZE))
         reading = asyncio.create_task(reader.read(0, SIZE))
         await replicator.subscribed.wait()
         replicator.subscribed.clear()
@@ -215,7 +212,7 @@ async def test_long_waiting_reader_survives_replicator_restart(
     monkeypatch.setattr("node.registry.remote.reader.CONNECT_TIMEOUT_SECONDS", 0.0)
     async with open_reader(shared_blobs_dir, tmp_path, "queue") as (replicator, reader):
         first = replicator.create_download(b"")
-        replicator.send(DownloadStarted(first, 0))
+        replicator.send(RangeProgress(first, 0))
         await wait_for_download(reader, first)
-        replicator.send(None, DownloadStarted(replicator.create_download(replicator.content), SIZE))
+        replicator.send(None, RangeProgress(replicator.create_download(replicator.content), SIZE))
         assert await reader.read(0, SIZE) == replicator.content

@@ -35,6 +35,5 @@ async def test_batch_does_not_wait_for_one_lookup_after_another(
     store = s3_store.BucketStore(tmp_path, s3, store_id=StoreId("a" * 32), node_id="eu-1", min_free_bytes=0)
     with closing(store):
         downloads = FilesystemDownloads.open(tmp_path / "downloads", store, incarnation="1")
-        async with downloads.open_batch(dict.fromkeys((present, other_size, *absent), 1)) as batch:
-            assert set(batch.missing) == {other_size, *absent}
+        assert await downloads.find_missing(dict.fromkeys((present, other_size, *absent), 1)) == {other_size, *absent}
     assert lookups["peak"] == s3_store.MAX_CONCURRENT_LOOKUPS

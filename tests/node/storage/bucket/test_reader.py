@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from concurrent.futures import Future
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -29,11 +30,11 @@ class RecordingFetch:
 async def test_reader_reads_ahead_up_to_the_announced_end() -> None:
     fetch, budget = RecordingFetch(), ReadAheadBudget()
     reader = BucketReader(fetch, len(CONTENT), budget)
-    reader.read_ahead_stop = 18 * MIB
+    reader.expect(18 * MIB)
     found = await reader.read(0, 500_000)
     assert len(fetch.ranges) == MAX_PIECES
-    while len(found) < reader.read_ahead_stop:
-        found += await reader.read(len(found), min(500_000, reader.read_ahead_stop - len(found)))
+    while len(found) < 18 * MIB:
+        found += await reader.read(len(found), min(500_000, 18 * MIB - len(found)))
     assert found == CONTENT[: 18 * MIB]
     assert fetch.ranges[-1][1] == 18 * MIB
     assert max(stop - start for start, stop in fetch.ranges) <= MAX_PIECE_BYTES
@@ -44,7 +45,7 @@ async def test_reader_reads_ahead_up_to_the_announced_end() -> None:
 async def test_exhausted_budget_disables_read_ahead() -> None:
     fetch, budget = RecordingFetch(), ReadAheadBudget(FIRST_PIECE_BYTES - 1)
     reader = BucketReader(fetch, len(CONTENT), budget)
-    reader.read_ahead_stop = len(CONTENT)
+    reader.expect(len(CONTENT))
     for offset in range(0, 4 * MIB, MIB):
         assert await reader.read(offset, MIB) == CONTENT[offset : offset + MIB]
     assert fetch.ranges == [(offset, offset + MIB) for offset in range(0, 4 * MIB, MIB)]
@@ -54,12 +55,12 @@ async def test_slow_readers_leave_budget_for_other_readers() -> None:
     budget = ReadAheadBudget()
     slow = [BucketReader(RecordingFetch(), len(CONTENT), budget) for _ in range(2)]
     for reader in slow:
-        reader.read_ahead_stop = len(CONTENT)
+        reader.expect(len(CONTENT))
         for offset in range(0, 10 * MIB, MIB):
             await reader.read(offset, MIB)
     fetch = RecordingFetch()
     quick = BucketReader(fetch, len(CONTENT), budget)
-    quick.read_ahead_stop = len(CONTENT)
+    quick.expect(len(CONTENT))
     await quick.read(0, MIB // 2)
     assert len(fetch.ranges) > 1
     for reader in (*slow, quick):
@@ -77,9 +78,19 @@ async def test_arbitrary_reads_return_the_correct_bytes(
 ) -> None:
     budget = ReadAheadBudget(budget_bytes)
     reader = BucketReader(RecordingFetch(), len(CONTENT), budget)
-    reader.read_ahead_stop = read_ahead_stop
+    reader.expect(read_ahead_stop)
     for offset, length in reads:
         assert await reader.read(offset, length) == CONTENT[offset : offset + length]
         assert await reader.read(offset + length, 9) == CONTENT[offset + length : offset + length + 9]
     reader.close()
     assert budget.available_bytes == budget_bytes
+
+
+@pytest.mark.parametrize("read_bytes", [MIB, 8 * MIB])
+async def test_open_range_that_ends_early_fetches_at_most_twice_what_was_read(read_bytes: int) -> None:
+    fetch = RecordingFetch()
+    reader = BucketReader(fetch, len(CONTENT), ReadAheadBudget())
+    reader.expect(len(CONTENT), may_end_early=True)
+    for offset in range(0, read_bytes, MIB // 2):
+        await reader.read(offset, MIB // 2)
+    assert read_bytes <= sum(stop - start for start, stop in fetch.ranges) <= 2 * read_bytes

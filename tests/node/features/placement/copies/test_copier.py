@@ -15,7 +15,7 @@ from consensus.model.policy import DurabilityRule, ReplicationPolicy
 from consensus.state.commands.blobs import RecordCopies
 from node.cluster.copy_records import CopyRecorder
 from node.features.placement.copies import copier
-from node.schemas.replication import KeepResponse
+from replication.copies.messages import KeepResponse
 from replication.placement.planner import Blob, ClusterMember, Layout
 from tests.support.waiting import until
 
@@ -26,7 +26,7 @@ async def test_only_a_blob_that_needs_a_copy_counts_as_timed_out(monkeypatch: py
     blobs = [Blob(1, digest, 1, stores, ("team/app",)), Blob(2, digest, 1, stores, ("scratch/app",))]
     members = (ClusterMember("eu-1", "eu", "a"), ClusterMember("us-1", "us", "b"))
     before = REGISTRY.get_sample_value("meridian_copy_timeouts_total") or 0
-    subject = copier.Copier(AsyncMock(read_local=AsyncMock(return_value=(1, blobs))), CopyRecorder(AsyncMock()))
+    subject = copier.Copier(AsyncMock(read_local=AsyncMock(return_value=(1, blobs, set()))), CopyRecorder(AsyncMock()))
     subject.add([1, 2])
     policy = ReplicationPolicy(durability=(DurabilityRule(repositories=("scratch/**",), copies=1),))
     await subject.step(Layout(members, policy=policy))
@@ -65,7 +65,7 @@ async def test_backlog_takes_one_round_of_requests_and_few_records(monkeypatch: 
         records.append(command)
         await asyncio.Event().wait()  # Neither a step nor another record waits for the log.
 
-    context = AsyncMock(read_local=AsyncMock(return_value=(1, blobs)))
+    context = AsyncMock(read_local=AsyncMock(return_value=(1, blobs, set())))
     monkeypatch.setattr(copier, "request_copies", keep)
     recorder = CopyRecorder(AsyncMock(propose=propose))
     subject = copier.Copier(context, recorder)

@@ -18,7 +18,8 @@ from consensus.model.residency import NONE_DENIED
 from consensus.state.read.view import ReadTxn
 from node.errors import NodeBusy
 from node.registry.durability import gate
-from node.registry.policy import PushWait, push_wait
+from node.registry.policy import push_wait
+from replication.copies.messages import PushWait
 from replication.placement.backlog import PlannedFetch, plan
 from replication.placement.rules import allows_prefetch, cluster_durability_of, copies_of, durability_of, place
 from tests.support.access import SecuredNode, secured_node
@@ -153,7 +154,7 @@ async def test_own_durability_rule_cannot_fill_the_waiting_slots(monkeypatch: py
     monkeypatch.setattr(gate, "MAX_WAITING", 2)
     monkeypatch.setattr("consensus.system.fair_queue.BORROWING_FACTOR", 1)
     monkeypatch.setattr(gate.DurabilityGate, "_find_blobs", lambda *_: asyncio.Event().wait())
-    waiter = gate.DurabilityGate(Mock(), Mock())
+    waiter = gate.DurabilityGate(Mock(), Mock(), Mock())
     wait = PushWait(2, 30, is_required=True, is_project_rule=True, denied=NONE_DENIED)
 
     def push(repository: str, address: str) -> Awaitable[object]:

@@ -1,4 +1,4 @@
-"""Tests of upload prefetching, which streams a layer to another region while it is being pushed."""
+"""A layer is copied to another region while it is being pushed."""
 
 from __future__ import annotations
 
@@ -12,14 +12,11 @@ import pytest
 from chaos.harness.images import IMAGE_MANIFEST, digest_of
 from consensus.model.names import Digest
 from consensus.model.policy import BandwidthLimit, ReplicationPolicy, ResidencyRule
-from node.cluster.this_member import ThisMember
-from node.registry.durability import followers
 from node.replicator import process
-from replication.durability import upload_prefetch
-from replication.fetch import ledbat, ratelimit
+from replication.copies import follower
 from replication.fetch.ratelimit import SLICES_PER_SECOND
 from replication.peers.client import PeerClient
-from replication.peers.messages import REGION_HEADER, UPLOAD_PREFETCH_STREAMS
+from replication.peers.messages import REGION_HEADER
 from tests.support.content import MIB, noise
 from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster, two_regions
 from tests.support.gateway.node import image
@@ -27,7 +24,7 @@ from tests.support.gateway.replication import EMPTY, durable, form_cluster, set_
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
 
-DATA_STATUSES = {206, 499}  # 499 means that the prefetch had all the data and disconnected before the response ended.
+DATA_STATUSES = {206, 499}  # 499 means that the follower had all the data and disconnected before the response ended.
 TwoNodes = tuple[ClusterNode, ClusterNode]
 
 
@@ -41,18 +38,12 @@ async def durable_regions(
         yield eu, us
 
 
-@pytest.fixture
-def no_hedging(no_hedging: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Extend the shared fixture, so that a prefetch finishes receiving a committed upload on a busy machine."""
-    monkeypatch.setattr(upload_prefetch, "DRAIN_SECONDS", 20.0)
-
-
-def prefetched_bytes(region: ClusterNode) -> int:
-    """Return the number of bytes that the node has prefetched from uploads on other nodes."""
+def followed_bytes(region: ClusterNode) -> int:
+    """Return the number of bytes that the node has fetched from uploads on other nodes."""
     return sum(file.stat().st_size for file in (region.directory / "upload-mirrors").glob("*/data"))
 
 
-def prefetch_count(region: ClusterNode) -> int:
+def followed_count(region: ClusterNode) -> int:
     return len(list((region.directory / "upload-mirrors").iterdir()))
 
 
@@ -61,8 +52,8 @@ def bytes_sent(region: ClusterNode, route: str) -> int:
     return sum(record.bytes_out for record in region.peer_recorder.finished if record.route == route)
 
 
-def prefetch_responses(region: ClusterNode) -> list[int]:
-    """Return the size of each response in which the node sent upload data to a prefetch."""
+def slice_sizes(region: ClusterNode) -> list[int]:
+    """Return the size of each response in which the node sent upload data to a follower."""
     records = region.peer_recorder.finished
     return [each.bytes_out for each in records if each.route == "upload_tail" and each.status in DATA_STATUSES]
 
@@ -89,28 +80,20 @@ async def put(region: ClusterNode, layer: bytes, tag: str = "v1") -> httpx.Respo
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("no_hedging")
 @on_uvloop
-async def test_chunked_upload_is_prefetched_without_blob_fetch(cluster: InProcessCluster) -> None:
+async def test_chunked_upload_is_followed_without_blob_fetch(cluster: InProcessCluster) -> None:
     async with durable_regions(cluster) as (eu, us):
-        layer, location = noise(11 * MIB + 77, "prefetched"), await start_upload(eu)
+        layer, location = noise(11 * MIB + 77, "followed"), await start_upload(eu)
         for start in range(0, len(layer), 3 * MIB):
             location = await patch(eu, location, layer[start : start + 3 * MIB], start)
             uploaded = min(start + 3 * MIB, len(layer))
             # Up to 2 MiB may still be buffered.
-            await until(lambda: prefetched_bytes(us) >= uploaded - 2 * MIB)  # noqa: B023
+            await until(lambda: followed_bytes(us) >= uploaded - 2 * MIB)  # noqa: B023
         assert await us.has_blob(digest_of(layer)) is False
         await finish_upload(eu, location, layer)
         await until(lambda: us.blobs.contains(Digest.parse(digest_of(layer))))
-        await until(lambda: len(prefetch_responses(eu)) >= UPLOAD_PREFETCH_STREAMS)
-        assert (
-            0 <= bytes_sent(eu, "upload_tail") - len(layer) < 1000
-        )  # The excess is the response that reports the end.
-        assert (
-            len(prefetch_responses(eu)) == UPLOAD_PREFETCH_STREAMS
-        )  # Each further request would restart TCP slow start.
-        assert bytes_sent(eu, "peer_blob") == 0
-        assert not prefetched_bytes(us)
+        assert sum(slice_sizes(eu)) + bytes_sent(eu, "peer_blob") < len(layer) + 2 * MIB
+        assert not followed_bytes(us)
         for content in (EMPTY, layer):
             await us.record_blob(content, eu.store_id)
         await eu.push(EMPTY)
@@ -119,31 +102,7 @@ async def test_chunked_upload_is_prefetched_without_blob_fetch(cluster: InProces
 
 @pytest.mark.e2e
 @on_uvloop
-async def test_upload_ends_only_when_its_follower_has_the_digest(
-    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Otherwise the manifest's request for copies could arrive first, and the layer would cross the link twice."""
-    adopted = []
-    follow_upload = ThisMember.follow_upload
-
-    async def follow_from_afar(member, upload, blob):
-        await asyncio.sleep(0.2)
-        adopted.extend([str(blob.digest)] if blob else [])
-        return await follow_upload(member, upload, blob)
-
-    monkeypatch.setattr(ThisMember, "follow_upload", follow_from_afar)
-    monkeypatch.setattr(followers, "ADOPTION_SECONDS", 30.0)
-    async with durable_regions(cluster) as (eu, _):
-        layer = noise(MIB + 1000, "distant")
-        location = await patch(eu, await start_upload(eu), layer, 0)
-        await finish_upload(eu, location, layer)
-        assert adopted == [digest_of(layer)]
-
-
-@pytest.mark.e2e
-@pytest.mark.usefixtures("no_hedging")
-@on_uvloop
-async def test_monolithic_upload_is_prefetched(cluster: InProcessCluster) -> None:
+async def test_monolithic_upload_is_followed(cluster: InProcessCluster) -> None:
     async with durable_regions(cluster) as (eu, us):
         layer = noise(24 * MIB, "at once")
 
@@ -151,7 +110,7 @@ async def test_monolithic_upload_is_prefetched(cluster: InProcessCluster) -> Non
             for start in range(0, len(layer), MIB):
                 yield layer[start : start + MIB]
                 await asyncio.sleep(0.01)
-            await until(lambda: prefetched_bytes(us) >= len(layer) - 2 * MIB)
+            await until(lambda: followed_bytes(us) >= len(layer) - 2 * MIB)
 
         url = f"/v2/{REPOSITORY}/blobs/uploads/?digest={digest_of(layer)}"
         assert (await eu.client.post(url, content=slow_body())).status_code == 201
@@ -161,17 +120,20 @@ async def test_monolithic_upload_is_prefetched(cluster: InProcessCluster) -> Non
 
 @pytest.mark.e2e
 @on_uvloop
-async def test_distant_upload_is_prefetched_in_slices(
+async def test_layer_crosses_a_distant_link_once_although_its_manifest_follows_at_once(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ratelimit, "NEAR_SECONDS", 0.0)
+    monkeypatch.setattr("node.runtime.faults.FaultFile.link_delay", lambda *_: 0.08)
     async with durable_regions(cluster) as (eu, us):
-        layer, location = noise(5 * MIB, "distant"), await start_upload(eu)
-        location = await patch(eu, location, layer, 0)
-        await until(lambda: prefetched_bytes(us) >= 3 * MIB)
+        await eu.push(EMPTY)
+        layer = noise(5 * MIB, "distant")
+        location = await patch(eu, await start_upload(eu), layer, 0)
+        await until(lambda: followed_bytes(us) >= 3 * MIB)
         await finish_upload(eu, location, layer)
-        assert await us.wait_for_blob(digest_of(layer))
-        assert prefetch_responses(eu)[0] == ledbat.MIN_SLICE_BYTES
+        assert (await put(eu, layer)).status_code == 201
+        assert await us.has_blob(digest_of(layer))
+        assert bytes_sent(eu, "peer_blob") <= 2 * MIB
+        assert slice_sizes(eu)[0] < MIB
 
 
 @pytest.mark.e2e
@@ -182,30 +144,27 @@ async def test_upload_with_equal_requests_is_copied_as_its_digest_shows(cluster:
         chunk, location = noise(3 * MIB, f"sent twice, meant {copies}"), await start_upload(eu)
         for _ in range(2):
             assert (await eu.client.patch(location, content=chunk)).status_code == 202
-            await until(lambda: prefetched_bytes(us) >= MIB)
+            await until(lambda: followed_bytes(us) >= MIB)
         await finish_upload(eu, location, chunk * copies)
         assert await us.wait_for_blob(digest_of(chunk * copies))
 
 
 @on_uvloop
-async def test_prefetch_of_cancelled_upload_is_removed(
-    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_copy_of_cancelled_upload_is_removed(cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process, "CLEANUP_SECONDS", 0.1)
     monkeypatch.setattr(process, "POLL_SECONDS", 0.1)
-    monkeypatch.setattr(upload_prefetch, "EXPIRY_SECONDS", 0.5)
+    monkeypatch.setattr(follower, "EXPIRY_SECONDS", 0.5)
     async with durable_regions(cluster) as (eu, us):
         layer, location = noise(3 * MIB, "cancelled"), await start_upload(eu)
         location = await patch(eu, location, layer, 0)
-        await until(lambda: prefetched_bytes(us) >= MIB)
+        await until(lambda: followed_bytes(us) >= MIB)
         assert (await eu.client.delete(location)).status_code == 204
-        await until(lambda: not prefetch_count(us))
+        await until(lambda: not followed_count(us))
         assert not await us.has_blob(digest_of(layer))
 
 
-@pytest.mark.usefixtures("no_hedging")
 @on_uvloop
-async def test_prefetch_with_wrong_bytes_is_repaired_by_fetching(cluster: InProcessCluster) -> None:
+async def test_follower_with_wrong_bytes_is_repaired_by_fetching(cluster: InProcessCluster) -> None:
     """A gateway that crashes can leave bytes that the upload state does not cover. The client sends them again."""
     async with durable_regions(cluster) as (eu, us):
         layer, location = noise(9 * MIB, "otherwise"), await start_upload(eu)
@@ -213,7 +172,7 @@ async def test_prefetch_with_wrong_bytes_is_repaired_by_fetching(cluster: InProc
         (data,) = (eu.directory / "uploads").glob("*/data")
         with data.open("ab") as file:
             file.write(bytes(2 * MIB))
-        await until(lambda: prefetched_bytes(us) >= 6 * MIB)
+        await until(lambda: followed_bytes(us) >= 6 * MIB)
         location = await patch(eu, location, layer[5 * MIB :], 5 * MIB)
         await finish_upload(eu, location, layer)
         assert await us.wait_for_blob(digest_of(layer))
@@ -221,44 +180,43 @@ async def test_prefetch_with_wrong_bytes_is_repaired_by_fetching(cluster: InProc
         assert bytes_sent(eu, "peer_blob") <= 6 * MIB  # The fetch starts at the first corrupt part.
 
 
-@pytest.mark.usefixtures("no_hedging")
 @on_uvloop
-async def test_prefetch_respects_bandwidth_limit(cluster: InProcessCluster) -> None:
+async def test_follower_respects_bandwidth_limit(cluster: InProcessCluster) -> None:
     limit = BandwidthLimit(bytes_per_second=4 * MIB, sources=("eu",), targets=("us",))
     async with durable_regions(cluster, durable(limits=(limit,))) as (eu, us):
         await until(lambda: us.fetcher.acquire_bandwidth(eu.store_id, 1))
         layer, location = noise(5 * MIB, "bounded"), await start_upload(eu)
         location = await patch(eu, location, layer, 0)
-        await until(lambda: prefetched_bytes(us) >= 4 * MIB)
+        await until(lambda: followed_bytes(us) >= 4 * MIB)
         await finish_upload(eu, location, layer)
         assert await us.wait_for_blob(digest_of(layer))
-        assert max(prefetch_responses(eu)) <= limit.bytes_per_second / SLICES_PER_SECOND
-        assert sum(prefetch_responses(eu)) <= len(layer)
+        assert max(slice_sizes(eu)) <= limit.bytes_per_second / SLICES_PER_SECOND
+        assert sum(slice_sizes(eu)) <= len(layer)
 
 
 @on_uvloop
-async def test_new_residency_rule_stops_prefetch(cluster: InProcessCluster) -> None:
+async def test_new_residency_rule_stops_the_follower(cluster: InProcessCluster) -> None:
     async with durable_regions(cluster) as (eu, us):
         layer, location = noise(9 * MIB, "denied during the upload"), await start_upload(eu)
         location = await patch(eu, location, layer[: 3 * MIB], 0)
-        await until(lambda: prefetched_bytes(us) >= MIB)
+        await until(lambda: followed_bytes(us) >= MIB)
         await set_policy(
             (eu, us), durable(residency=(ResidencyRule(repositories=("team/*",), denied_regions=("us",)),))
         )
         location = await patch(eu, location, layer[3 * MIB :], 3 * MIB)
-        await until(lambda: prefetch_responses(eu))
+        await until(lambda: slice_sizes(eu))
         await finish_upload(eu, location, layer)
         assert bytes_sent(eu, "upload_tail") <= 3 * MIB + 1000
 
 
 @on_uvloop
-async def test_upload_is_not_prefetched_without_rule_or_to_denied_region(cluster: InProcessCluster) -> None:
+async def test_upload_is_not_followed_without_rule_or_to_denied_region(cluster: InProcessCluster) -> None:
     async with durable_regions(cluster) as (eu, us):
         await eu.push(noise(3 * MIB, "elsewhere"), "tools")
         residency_rule = ResidencyRule(repositories=("team/*",), denied_regions=("us",))
         await set_policy((eu, us), durable(residency=(residency_rule,)))
         await eu.push(noise(3 * MIB, "denied in us"))
-        assert "upload_mirrors" not in [record.route for record in us.peer_recorder.finished]
+        assert "keep" not in [record.route for record in us.peer_recorder.finished]
         location = await start_upload(eu)
         token = location.rpartition("/")[2]
         members = eu.services.cluster
@@ -266,10 +224,10 @@ async def test_upload_is_not_prefetched_without_rule_or_to_denied_region(cluster
         path = f"/meridian/peer/v1/uploads/{token}?repository={REPOSITORY}"
         statuses = []
         for region, start in (("us", "0"), ("ap", "x")):
-            headers = [(REGION_HEADER, region), ("range", f"bytes={start}-")]
+            headers = [(REGION_HEADER, region), ("range", f"bytes={start}-9")]
             statuses.append(await peer_get_status(us, path, headers))
         assert statuses == [403, 400]
-        assert await peer_get_status(us, path, [(REGION_HEADER, ""), ("range", "bytes=0-")]) == 403
+        assert await peer_get_status(us, path, [(REGION_HEADER, ""), ("range", "bytes=0-9")]) == 403
 
 
 async def peer_get_status(region: ClusterNode, path: str, headers: list[tuple[str, str]]) -> int:

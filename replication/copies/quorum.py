@@ -19,9 +19,8 @@ from dataclasses import dataclass, field
 
 from consensus.model.names import Digest
 from consensus.system.backoff import backoff_seconds
+from replication.timing import LATE_SECONDS, RECHECK_SECONDS
 
-UNRESPONSIVE_SECONDS = 3.0  # How long a member may be unresponsive before it is considered lost.
-MIN_BACKOFF_SECONDS = 0.25  # Doubles with each consecutive failure.
 MAX_BACKOFF_SECONDS = 4.0
 UNRESPONSIVE_REASON = "the member stored the blobs but has stopped responding"
 
@@ -72,7 +71,7 @@ class _MemberState:
 
     def is_lost(self, now: float) -> bool:
         """Return whether the member is excluded, or has been unresponsive for too long."""
-        is_unresponsive = self.unresponsive_since is not None and now - self.unresponsive_since >= UNRESPONSIVE_SECONDS
+        is_unresponsive = self.unresponsive_since is not None and now - self.unresponsive_since >= LATE_SECONDS
         return self.excluded or is_unresponsive
 
 
@@ -224,7 +223,7 @@ class WriteQuorum:
             if state.requested:
                 times.append(state.late_at)
             if state.unresponsive_since is not None:
-                times.append(state.unresponsive_since + UNRESPONSIVE_SECONDS)
+                times.append(state.unresponsive_since + LATE_SECONDS)
         return min((time for time in times if time > now), default=float("inf"))
 
     def missing_copies(self, now: float) -> list[MissingCopies]:
@@ -254,7 +253,7 @@ class WriteQuorum:
         """
         if self._pending:
             return self._pending
-        responsive = [state for state in self._members.values() if now - state.responded_at < UNRESPONSIVE_SECONDS]
+        responsive = [state for state in self._members.values() if now - state.responded_at < LATE_SECONDS]
         confirmed = {digest: _confirmed_regions(responsive, digest) for digest in self._locations}
         return {digest: regions for digest, regions in confirmed.items() if len(regions) < self._copies}
 
@@ -271,15 +270,11 @@ class WriteQuorum:
 
     def _stale_members(self, now: float) -> list[_MemberState]:
         """Return the members that have confirmed a blob but have not responded recently."""
-        return [
-            state
-            for state in self._members.values()
-            if state.stored and now - state.responded_at >= UNRESPONSIVE_SECONDS
-        ]
+        return [state for state in self._members.values() if state.stored and now - state.responded_at >= LATE_SECONDS]
 
     def _back_off(self, state: _MemberState, now: float) -> None:
         state.failures += 1
-        state.backoff_until = now + backoff_seconds(state.failures, MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
+        state.backoff_until = now + backoff_seconds(state.failures, RECHECK_SECONDS, MAX_BACKOFF_SECONDS)
 
 
 def _split_groups(groups: list[set[Digest]], subset: set[Digest]) -> list[set[Digest]]:

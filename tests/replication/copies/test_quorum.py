@@ -9,13 +9,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from consensus.model.names import Digest
-from replication.durability.quorum import (
+from replication.copies.quorum import (
     UNRESPONSIVE_REASON,
-    UNRESPONSIVE_SECONDS,
     MissingCopies,
     QuorumCandidate,
     WriteQuorum,
 )
+from replication.timing import LATE_SECONDS
 
 BASE, LAYER = (Digest("sha256", number * 64) for number in "12")
 EU, US, AP = (QuorumCandidate(name, name, (float(at),)) for at, name in enumerate(("eu", "us", "ap")))
@@ -110,24 +110,22 @@ def test_stale_confirmation_triggers_liveness_check() -> None:
     assert quorum.next(0) == {"eu": [BASE, LAYER], "ap": [BASE], "us": [LAYER]}
     quorum.on_response("ap", [BASE], [BASE], 0, progressed=True, reason="")
     for name, stored in {"eu": [BASE, LAYER], "us": [LAYER]}.items():
-        quorum.on_response(name, stored, stored, UNRESPONSIVE_SECONDS, progressed=True, reason="")
-    assert not quorum.is_complete(UNRESPONSIVE_SECONDS)
-    assert quorum.next(UNRESPONSIVE_SECONDS) == {"ap": []}
-    quorum.on_failure("ap", [], UNRESPONSIVE_SECONDS + 1, "connection refused")
-    assert quorum.next(UNRESPONSIVE_SECONDS + 1) == {"us": [BASE]}
-    quorum.on_response("us", [BASE], [BASE], UNRESPONSIVE_SECONDS + 1, progressed=True, reason="")
-    assert quorum.is_complete(UNRESPONSIVE_SECONDS + 1)
+        quorum.on_response(name, stored, stored, LATE_SECONDS, progressed=True, reason="")
+    assert not quorum.is_complete(LATE_SECONDS)
+    assert quorum.next(LATE_SECONDS) == {"ap": []}
+    quorum.on_failure("ap", [], LATE_SECONDS + 1, "connection refused")
+    assert quorum.next(LATE_SECONDS + 1) == {"us": [BASE]}
+    quorum.on_response("us", [BASE], [BASE], LATE_SECONDS + 1, progressed=True, reason="")
+    assert quorum.is_complete(LATE_SECONDS + 1)
 
 
 def test_unresponsive_member_is_reported_as_missing_copies() -> None:
     quorum = make_quorum(2, EU, US)
     quorum.next(0)
     quorum.on_response("us", [BASE, LAYER], [BASE, LAYER], 0, progressed=True, reason="")
-    quorum.on_response("eu", [BASE, LAYER], [BASE, LAYER], UNRESPONSIVE_SECONDS, progressed=True, reason="")
-    assert not quorum.is_complete(UNRESPONSIVE_SECONDS)
-    assert quorum.missing_copies(UNRESPONSIVE_SECONDS) == [
-        MissingCopies("us", "us", (BASE, LAYER), UNRESPONSIVE_REASON)
-    ]
+    quorum.on_response("eu", [BASE, LAYER], [BASE, LAYER], LATE_SECONDS, progressed=True, reason="")
+    assert not quorum.is_complete(LATE_SECONDS)
+    assert quorum.missing_copies(LATE_SECONDS) == [MissingCopies("us", "us", (BASE, LAYER), UNRESPONSIVE_REASON)]
 
 
 def test_unresponsive_surplus_member_does_not_delay_quorum() -> None:
@@ -138,8 +136,8 @@ def test_unresponsive_surplus_member_does_not_delay_quorum() -> None:
     quorum.on_response("ap", [BASE, LAYER], [BASE], 0, progressed=True, reason="")
     assert quorum.next(1) == {"us": [BASE, LAYER], "ap": [LAYER]}
     for name in ("eu", "us"):
-        quorum.on_response(name, [BASE, LAYER], [BASE, LAYER], UNRESPONSIVE_SECONDS, progressed=True, reason="")
-    assert quorum.is_complete(UNRESPONSIVE_SECONDS)
+        quorum.on_response(name, [BASE, LAYER], [BASE, LAYER], LATE_SECONDS, progressed=True, reason="")
+    assert quorum.is_complete(LATE_SECONDS)
 
 
 def test_unreachable_member_is_chosen_last_despite_recorded_copy() -> None:
@@ -152,11 +150,11 @@ def test_quorum_is_impossible_with_too_few_usable_regions() -> None:
     quorum.next(0)
     assert not quorum.is_impossible(0)
     quorum.on_failure("ap", [BASE, LAYER], 0, "unreachable")
-    assert not quorum.is_impossible(UNRESPONSIVE_SECONDS - 1)
+    assert not quorum.is_impossible(LATE_SECONDS - 1)
     assert quorum.next(1) == {"ap": [BASE, LAYER]}
     quorum.on_failure("ap", [BASE, LAYER], 2, "unreachable")
-    assert quorum.next_wakeup(2.9) == UNRESPONSIVE_SECONDS
-    assert quorum.is_impossible(UNRESPONSIVE_SECONDS)
+    assert quorum.next_wakeup(2.9) == LATE_SECONDS
+    assert quorum.is_impossible(LATE_SECONDS)
     quorum = make_quorum(3, EU, US)
     quorum.add_candidate(AP, "denied")
     assert quorum.is_impossible(0)
@@ -183,7 +181,7 @@ def test_quorum_is_complete_iff_enough_responsive_regions_store_each_blob(
         else:
             quorum.on_response(member, requested, present & {*requested}, now, progressed=bool(present), reason="")
             stored[member], responded_at[member] = stored.get(member, set()) | present & {*requested}, now
-        responsive = [stored[each] for each in stored if now - responded_at[each] < UNRESPONSIVE_SECONDS]
+        responsive = [stored[each] for each in stored if now - responded_at[each] < LATE_SECONDS]
         assert quorum.is_complete(now) == all(
             sum(digest in each for each in responsive) >= copies for digest in (BASE, LAYER)
         )

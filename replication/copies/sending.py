@@ -1,0 +1,101 @@
+"""The queue in which a gateway's small blobs wait to be sent to one member.
+
+Whatever is waiting goes into the next batch, so a backlog makes each copy cheaper. A slow send never becomes a fetch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import aclosing
+from contextvars import Context
+from typing import NamedTuple
+
+from consensus.system import clock
+from consensus.system.turns import in_turns
+from replication.copies.targets import Target
+from replication.peers.directory import PeerError, PeerUnreachable
+from replication.peers.link import LinkLimit
+from replication.peers.messages import MAX_BATCH_BLOBS, BatchedBlob
+from replication.timing import BUSY_SECONDS
+
+MAX_SENT_BYTES = 4 * 1024 * 1024  # In one batch.
+MAX_REQUESTS = 4  # From one gateway to one member, at a time.
+
+
+class _Send(NamedTuple):
+    blob: BatchedBlob
+    is_stored: asyncio.Future[bool]
+
+
+class SendQueue:
+    """Sends blobs to a target, within the limit of its link. Projects take turns. Close it."""
+
+    def __init__(self, target: Target, link: LinkLimit) -> None:
+        self._target = target
+        self._link = link
+        self._waiting: list[_Send] = []
+        self._is_waiting_for_link = False
+        self._requests: set[asyncio.Task[None]] = set()
+
+    def send(self, blobs: Sequence[BatchedBlob]) -> list[asyncio.Future[bool]]:
+        """Queue blobs, and return for each one whether the member has stored it."""
+        sends = [_Send(blob, asyncio.get_running_loop().create_future()) for blob in blobs]
+        self._waiting += sends
+        self._start_requests()
+        return [send.is_stored for send in sends]
+
+    async def close(self) -> None:
+        """Cancel the sends."""
+        self._waiting.clear()
+        for request in self._requests:
+            request.cancel()
+        await asyncio.gather(*self._requests, return_exceptions=True)
+
+    def _start_requests(self) -> None:
+        """Take the next batch, unless the last one still waits for the link. More blobs can join it meanwhile."""
+        if self._waiting and len(self._requests) < MAX_REQUESTS and not self._is_waiting_for_link:
+            self._is_waiting_for_link = True
+            request = asyncio.create_task(self._send(self._take_batch()), name="send blobs", context=Context())
+            self._requests.add(request)
+            request.add_done_callback(self._on_done)
+
+    def _on_done(self, request: asyncio.Task[None]) -> None:
+        self._requests.discard(request)
+        self._start_requests()
+
+    def _take_batch(self) -> list[_Send]:
+        room_bytes = min(MAX_SENT_BYTES, self._link.current_bytes())
+        waiting = in_turns(self._waiting, lambda send: send.blob.project)
+        batch: list[_Send] = []
+        for send in waiting[:MAX_BATCH_BLOBS]:
+            room_bytes -= send.blob.size_bytes
+            if batch and room_bytes < 0:
+                break
+            batch.append(send)
+        self._waiting = waiting[len(batch) :]
+        return batch
+
+    async def _send(self, batch: list[_Send]) -> None:
+        blobs = [send.blob for send in batch]
+        stored: set[str] = set()
+        is_answered = False
+        try:
+            async with self._link.reserve(sum(blob.size_bytes for blob in blobs)):
+                self._is_waiting_for_link = False
+                self._start_requests()
+                patient_until = clock.monotonic() + BUSY_SECONDS
+                while not is_answered:  # A busy member that is late gets the batch again.
+                    async with aclosing(self._target.send(blobs)) as reports:
+                        async for report in reports:
+                            stored.update(report.stored)
+                            is_answered = report.is_last
+                            if not is_answered and clock.monotonic() > patient_until and not self._target.is_busy:
+                                raise PeerUnreachable("the member stores nothing")
+        except PeerError:  # The waiting blobs go to another member too.
+            batch += self._waiting
+            self._waiting = []
+        finally:
+            for send in batch:
+                if not send.is_stored.done():
+                    send.is_stored.set_result(send.blob.digest in stored)

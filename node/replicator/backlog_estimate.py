@@ -8,13 +8,13 @@ of a core.
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 from consensus.state.read.gc_queries import recorded_blobs
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
+from consensus.system.timeouts import wait_for_event
 from node import pace
 from node.metadata.background_reads import LocalReader, background_reader
 from node.metadata.jobs import run_with_restarts
@@ -83,9 +83,7 @@ class BacklogEstimator:
                 counted_listing_ms = listed_ms
 
             pause_seconds = max(COUNT_INTERVAL_SECONDS, pace.BACKLOG_COUNT.pause_after(clock.monotonic() - started_at))
-            with suppress(TimeoutError):
-                async with asyncio.timeout(pause_seconds):
-                    await self._invalidated.wait()
+            await wait_for_event(self._invalidated, pause_seconds)
 
     async def _count(self, read_local: LocalReader) -> None:
         fetched_before = self._fetched_bytes

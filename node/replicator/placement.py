@@ -28,6 +28,7 @@ from consensus.state.read.cluster import MEMBERSHIP_KIND
 from consensus.state.read.resources import changed_projects
 from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock, sqlite
+from consensus.system.timeouts import wait_for_event
 from node import pace
 from node.cluster.roles import placement_policy
 from node.metadata.background_reads import LocalReader, background_reader
@@ -182,7 +183,8 @@ class PlacementController:
     async def _plan_loop(self, on_work: Callable[[], None], read_local: LocalReader) -> None:
         while True:
             min_seconds, max_seconds = await self._plan(on_work, read_local)
-            await self._sleep(min_seconds, max_seconds)
+            await asyncio.sleep(min_seconds)
+            await wait_for_event(self._step_needed, max_seconds - min_seconds)
 
     async def _plan(self, on_work: Callable[[], None], read_local: LocalReader) -> tuple[float, float]:
         """Run one planning step, and return the minimum and maximum seconds to sleep before the next."""
@@ -292,13 +294,6 @@ class PlacementController:
         if is_due or needs_rescan:
             self._rescan_requested = False
             self._cursor = ScanCursor(self._cursor.version, self._cursor.newest, self._cursor.newest)
-
-    async def _sleep(self, min_seconds: float, max_seconds: float) -> None:
-        """Sleep for `max_seconds`, or for just `min_seconds` if all queued fetches were started or skipped."""
-        await asyncio.sleep(min_seconds)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(max_seconds - min_seconds):
-                await self._step_needed.wait()
 
     def _scan(self, cursor: ScanCursor, txn: ReadTxn, *, new_limit: int, old_limit: int) -> _ScanResult:
         active = placement_policy(txn, self._member)

@@ -19,7 +19,7 @@ from typing import Protocol
 
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock
-from consensus.system.tasks import first_result
+from consensus.system.tasks import TaskSet, cancel_all, first_result
 from replication.fetch.ratelimit import BandwidthLimiter
 from replication.fetch.sources import BlobRequest, Priority
 from replication.peers.directory import PeerError, PeerUnreachable, UploadEnded
@@ -94,7 +94,7 @@ class UploadFollower:
         self._blobs = blobs
         self._delay_transfer = delay_transfer
         self._followed: dict[RemoteUpload, Followed] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
 
     @property
     def stored_bytes(self) -> int:
@@ -112,14 +112,14 @@ class UploadFollower:
 
         self._followed[remote_upload] = followed
         followed.last_data_at = clock.monotonic()
-        followed.task = self._track(asyncio.create_task(self._run(remote_upload, followed)))
+        followed.task = self._tasks.start(self._run(remote_upload, followed))
         return followed
 
     def finish(self, remote_upload: RemoteUpload, blob: BlobRequest) -> None:
         """Stop following an upload that has become a blob. A transfer of that blob waits for the slices in flight."""
         if followed := self._followed.pop(remote_upload, None):
             followed.committed.set()
-            self._delay_transfer(blob.digest, self._track(asyncio.create_task(self._finish(followed, blob))))
+            self._delay_transfer(blob.digest, self._tasks.start(self._finish(followed, blob)))
 
     async def remove_expired(self) -> int:
         """Remove the data of abandoned uploads, and return their number. Raises StoreError."""
@@ -131,14 +131,7 @@ class UploadFollower:
 
     async def close(self) -> None:
         """Stop following."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-
-    def _track(self, task: asyncio.Task[None]) -> asyncio.Task[None]:
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
+        await self._tasks.cancel()
 
     async def _finish(self, followed: Followed, blob: BlobRequest) -> None:
         """Wait until the data is unlocked, so that the download can adopt it. Delete it if the blob is stored."""
@@ -232,6 +225,4 @@ class UploadFollower:
                 room.release()
                 yield content
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_all(tasks)

@@ -12,6 +12,7 @@ from contextvars import Context
 from typing import NamedTuple
 
 from consensus.system import clock
+from consensus.system.tasks import TaskSet
 from consensus.system.turns import in_turns
 from replication.copies.targets import Target
 from replication.peers.directory import PeerError, PeerUnreachable
@@ -36,7 +37,7 @@ class SendQueue:
         self._link = link
         self._waiting: list[_Send] = []
         self._is_waiting_for_link = False
-        self._requests: set[asyncio.Task[None]] = set()
+        self._requests = TaskSet()
 
     def send(self, blobs: Sequence[BatchedBlob]) -> list[asyncio.Future[bool]]:
         """Queue blobs, and return for each one whether the member has stored it."""
@@ -48,21 +49,14 @@ class SendQueue:
     async def close(self) -> None:
         """Cancel the sends."""
         self._waiting.clear()
-        for request in self._requests:
-            request.cancel()
-        await asyncio.gather(*self._requests, return_exceptions=True)
+        await self._requests.cancel()
 
     def _start_requests(self) -> None:
         """Take the next batch, unless the last one still waits for the link. More blobs can join it meanwhile."""
         if self._waiting and len(self._requests) < MAX_REQUESTS and not self._is_waiting_for_link:
             self._is_waiting_for_link = True
-            request = asyncio.create_task(self._send(self._take_batch()), name="send blobs", context=Context())
-            self._requests.add(request)
-            request.add_done_callback(self._on_done)
-
-    def _on_done(self, request: asyncio.Task[None]) -> None:
-        self._requests.discard(request)
-        self._start_requests()
+            request = self._requests.start(self._send(self._take_batch()), context=Context())
+            request.add_done_callback(lambda _: self._start_requests())
 
     def _take_batch(self) -> list[_Send]:
         room_bytes = min(MAX_SENT_BYTES, self._link.current_bytes())

@@ -13,6 +13,7 @@ from consensus.model.names import Digest
 from consensus.model.policy import TrafficClass
 from consensus.system import clock
 from consensus.system.backlog import Backlog
+from consensus.system.tasks import cancel_all
 from consensus.system.timeouts import timeout_in_steps
 from replication.copies.messages import KeepRequest, KeepResponse, PushWait
 from replication.peers.directory import PeerError, PeerUnreachable
@@ -150,10 +151,7 @@ class Targets:
 
     async def close(self) -> None:
         """Stop the probes."""
-        probes = [target.probe for target in self.by_name.values() if target.probe]
-        for probe in probes:
-            probe.cancel()
-        await asyncio.gather(*probes, return_exceptions=True)
+        await cancel_all(target.probe for target in self.by_name.values() if target.probe)
 
 
 def region_of(member: ClusterMember) -> str:

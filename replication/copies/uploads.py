@@ -9,10 +9,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import ExitStack, aclosing, suppress
 from functools import partial
-from typing import Any
 
 from cachetools import TTLCache
 from msgspec.structs import replace
@@ -22,7 +21,7 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.model.parts import MIN_MULTIPART_BYTES
 from consensus.state.commands.blobs import BlobDescriptor
 from consensus.system import clock, sqlite, tracing
-from consensus.system.tasks import run_all, task_group
+from consensus.system.tasks import TaskSet, run_all, task_group
 from consensus.system.timeouts import wait_for_event
 from replication.copies.messages import MAX_STREAM_SECONDS, FollowedUpload, KeepRequest, PushWait, UnrecordedBlob
 from replication.copies.sending import SendQueue
@@ -154,7 +153,7 @@ class UploadCopier:
         self._repositories: dict[str, RepositoryUploads] = {}
         self._by_digest: dict[Digest, CopiedUpload] = {}
         self._queues: dict[str, SendQueue] = {}  # By member.
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
         self.recent_targets = TTLCache[RepositoryName, list[str]](MAX_REMEMBERED_TARGETS, SCAN_SECONDS, clock.monotonic)
 
     def listener_for(self, name: RepositoryName, signed_id: str, size_bytes: int) -> CopiedUpload | None:
@@ -172,11 +171,11 @@ class UploadCopier:
         self._repositories[name.value] = repository
         upload = repository.uploads[signed_id] = CopiedUpload(repository, signed_id, self._on_blob)
         if size_bytes >= MIN_MULTIPART_BYTES:
-            self._start(self._copy([upload], wait, partial(self._have_fetched, upload)))
+            self._tasks.start(self._copy([upload], wait, partial(self._have_fetched, upload)))
         else:
             repository.lingering.append(upload)
             if len(repository.lingering) == 1:
-                self._start(self._send_together(repository, wait))
+                self._tasks.start(self._send_together(repository, wait))
         return upload
 
     async def until_copied(self, digests: Collection[Digest], deadline: float) -> None:
@@ -208,15 +207,8 @@ class UploadCopier:
 
     async def close(self) -> None:
         """Stop copying."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.cancel()
         await run_all(queue.close() for queue in self._queues.values())
-
-    def _start(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(work, name="copy uploads")
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
 
     def _on_blob(self, upload: CopiedUpload) -> None:
         """Tell the manifests at all gateways that the copy of an upload's blob is on its way, or has ended."""

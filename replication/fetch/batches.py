@@ -17,7 +17,7 @@ from typing import Protocol
 
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock
-from consensus.system.tasks import run_all
+from consensus.system.tasks import TaskSet, run_all
 from consensus.system.timeouts import timeout_in_steps
 from replication.fetch.ratelimit import BandwidthLimiter
 from replication.fetch.sources import BlobRequest, Priority
@@ -79,7 +79,7 @@ class BatchFetcher:
         self._on_stored = on_stored
         self._on_done = on_done
         self._unsent: dict[tuple[StoreId, Priority], _Batch] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
 
     @property
     def is_full(self) -> bool:
@@ -117,19 +117,14 @@ class BatchFetcher:
         """Cancel all batches."""
         self._source = None
         self._unsent.clear()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.cancel()
 
     def _send(self, batch: _Batch) -> None:
         assert self._source
         del self._unsent[batch.store, batch.priority]
-        task = asyncio.create_task(self._run(self._source, batch))
-        self._tasks.add(task)
-        task.add_done_callback(self._on_task_done)
+        self._tasks.start(self._run(self._source, batch)).add_done_callback(self._on_task_done)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
         if self._source:  # Otherwise the fetcher is stopping.
             self._on_done()
 

@@ -25,6 +25,7 @@ from typing import NamedTuple, Self
 
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock, tracing
+from consensus.system.tasks import cancel_all
 from consensus.system.turns import in_turns, may_take_more
 from replication.fetch import stripes
 from replication.fetch.batches import BatchFetcher, BatchSource
@@ -167,10 +168,7 @@ class Fetcher:
             transfer.failure = TransferAborted("the node is shutting down", transfer.blob_request.digest)
             transfer.notify()
         await self._batches.close()
-        tasks = [*self._tasks.values()]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(self._tasks.values())
 
     @property
     def status(self) -> FetcherStatus:

@@ -14,6 +14,7 @@ from functools import partial
 from consensus.model.names import StoreId
 from consensus.model.parts import PART_BYTES
 from consensus.system import clock
+from consensus.system.tasks import TaskSet
 from consensus.system.timeouts import timeout_in_steps
 from consensus.system.turns import may_take_more
 from replication.fetch.outcomes import TransferObserver, TransferRecord, failure_outcome
@@ -193,7 +194,7 @@ class PassthroughManager:
         self._blocklist = SourceBlocklist()
         large_slots = MAX_PASSTHROUGHS * 3 // 2  # One project can have two thirds of the slots.
         self._queue = BlobQueue(large_slots + MAX_SMALL_PASSTHROUGHS * 3 // 2, large_slots)
-        self._closing: set[asyncio.Task[None]] = set()
+        self._closing = TaskSet()
 
     async def open(
         self, request: BlobRequest, start: int, stop: int, while_waiting: WhileWaiting = nullcontext
@@ -226,13 +227,11 @@ class PassthroughManager:
 
     async def close(self) -> None:
         """Wait until the closed streams have released their source connections."""
-        await asyncio.gather(*self._closing, return_exceptions=True)
+        await self._closing.wait()
 
     def _on_close(self, place: Place, started_at: float, passthrough: Passthrough) -> None:
         self._queue.leave(place)
-        task = asyncio.ensure_future(passthrough.parts.aclose())
-        self._closing.add(task)
-        task.add_done_callback(self._closing.discard)
+        self._closing.start(passthrough.parts.aclose())
 
         failure = passthrough.failure
         digest = passthrough.request.digest

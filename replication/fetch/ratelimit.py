@@ -14,13 +14,14 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Protocol
 
 from consensus.model.names import StoreId
 from consensus.model.policy import BandwidthLimit
 from consensus.system import clock
+from consensus.system.timeouts import wait_for_event
 from replication.fetch.sources import Priority
 from replication.peers.link import LinkLimit
 
@@ -109,7 +110,8 @@ class Bucket:
             waiter = oldest if is_starved else min(self._waiters, key=lambda waiter: waiter.consumer.priority)
             borrow_seconds = BORROW_SECONDS if is_starved or waiter.consumer.priority is Priority.ON_DEMAND else 0.0
             if self._free_at > now + borrow_seconds:
-                await self._wait(min(self._free_at - borrow_seconds - now, POLL_SECONDS))
+                self._wakeup.clear()  # A new waiter may be more urgent.
+                await wait_for_event(self._wakeup, min(self._free_at - borrow_seconds - now, POLL_SECONDS))
                 continue
 
             cost_seconds = waiter.count * OVERHEAD / self._bytes_per_second
@@ -125,13 +127,6 @@ class Bucket:
                 waiter.granted.set_result(None)
         self._waiters = [waiter for waiter in self._waiters if not waiter.granted.done()]
         return bool(self._waiters)
-
-    async def _wait(self, seconds: float) -> None:
-        """Wait for `seconds`, or until a new waiter arrives that may be more urgent."""
-        self._wakeup.clear()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._wakeup.wait()
 
 
 class BandwidthLimiter:

@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
 from consensus.model.names import StoreId
+from consensus.system.tasks import cancel_all
 from replication.fetch.sources import BlobRequest, BlobSource, require_size
 from replication.peers.directory import PeerProtocolError, PeerUnreachable
 
@@ -65,9 +66,7 @@ class StripedRange:
         try:
             yield self
         finally:
-            for task in self._tasks:
-                task.cancel()
-            await asyncio.gather(*self._tasks, return_exceptions=True)
+            await cancel_all(self._tasks)
 
     async def _receive(self, source: BlobSource, store: StoreId, stripe: _Stripe) -> None:
         missing_bytes = stripe.stop - stripe.start

@@ -23,15 +23,17 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Callable, Collection, Coroutine
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from consensus.model import parts
 from consensus.model.names import StoreId
 from consensus.system import clock
 from consensus.system.coalesce import result_of
+from consensus.system.tasks import TaskSet, cancel_all
+from consensus.system.timeouts import wait_for_event
 from replication.fetch import stripes
 from replication.fetch.chunks import Matches
 from replication.fetch.delta import Delta, DeltaContext, DeltaFailed
@@ -125,7 +127,7 @@ class Transfer(TransferProgress):
         self._wakeup = asyncio.Event()
         self._requests: dict[RangeRequest, asyncio.Task[None]] = {}
         self._striped_spans: set[int] = set()
-        self._writes: set[asyncio.Task[None]] = set()
+        self._writes = TaskSet()  # Each outlasts a cancelled request, so that no second writer starts on its piece.
         self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         # The sources of each piece's unverified bytes. None stands for bytes from an earlier attempt or a base.
         self._unverified_sources: defaultdict[int, set[StoreId | None]] = defaultdict(set)
@@ -253,9 +255,7 @@ class Transfer(TransferProgress):
                     scheduler = await self._retry_without_part_digests(download, scheduler)
                     continue
 
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(POLL_SECONDS):
-                        await self._wakeup.wait()
+                await wait_for_event(self._wakeup, POLL_SECONDS)
                 self._wakeup.clear()
                 woken_at = clock.monotonic()
                 scheduler.excuse(max(0.0, woken_at - now - POLL_SECONDS), woken_at)
@@ -277,11 +277,10 @@ class Transfer(TransferProgress):
 
     async def _cancel_requests(self) -> None:
         """Cancel all range requests and wait for their writes, which cancellation does not interrupt."""
-        for request, task in self._requests.items():
+        for request in self._requests:
             request.invalidated = True
-            task.cancel()
-        await asyncio.gather(*self._requests.values(), return_exceptions=True)
-        await asyncio.gather(*self._writes, return_exceptions=True)
+        await cancel_all(self._requests.values())
+        await self._writes.wait()
 
     def _dispatch(self, download: Download, scheduler: RangeScheduler) -> None:
         """Cancel overdue range requests and start new ones.
@@ -326,7 +325,7 @@ class Transfer(TransferProgress):
         if not self.blob_request.parts:
             raise TransferCorrupt("every store that has the blob sent corrupt data", self.blob_request.digest)
 
-        await asyncio.gather(*self._writes)
+        await self._writes.wait()
         await download.discard_part_digests()
         self.part_digests_discarded = True
         self.resumed_bytes = 0
@@ -352,7 +351,7 @@ class Transfer(TransferProgress):
             # Discard the unverified bytes, so that the next attempt has a single source too.
             if request.piece in scheduler.suspect_pieces:
                 request.invalidated = True
-                self._spawn(self._drop_unverified(download, scheduler, request.piece, request.source))
+                self._writes.start(self._drop_unverified(download, scheduler, request.piece, request.source))
 
             scheduler.on_finished(request, cause, clock.monotonic())
             if cause:
@@ -416,7 +415,7 @@ class Transfer(TransferProgress):
                 self.used_sources.add(request.source)
                 origin = request.source if sent_bytes == len(chunk) else None
                 write = self._write_chunk(download, scheduler, request, offset=offset, chunk=chunk, origin=origin)
-                await result_of(self._spawn(write))
+                await result_of(self._writes.start(write))
                 if request.invalidated:
                     return
         if request.position < stop:
@@ -442,16 +441,6 @@ class Transfer(TransferProgress):
         self._last_error = "the source stopped sending data"
         is_busy = self._deliveries.is_busy(request.source, self.blob_request.digest, since=request.last_byte_at)
         return FailureCause.BUSY if is_busy else FailureCause.STALLED
-
-    def _spawn(self, write: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run a write in its own task, so that it finishes even if the caller is cancelled.
-
-        Otherwise a second writer could start on the piece while the first one is still writing.
-        """
-        task = asyncio.get_running_loop().create_task(write)
-        self._writes.add(task)
-        task.add_done_callback(self._writes.discard)
-        return task
 
     async def _write_chunk(
         self,
@@ -510,7 +499,7 @@ class Transfer(TransferProgress):
         scheduler.ban_source(source)
         affected = [other for other, sources in self._unverified_sources.items() if source in sources]
         for other in affected:
-            self._spawn(self._drop_unverified(download, scheduler, other, source))
+            self._writes.start(self._drop_unverified(download, scheduler, other, source))
 
     async def _drop_unverified(
         self, download: Download, scheduler: RangeScheduler, piece: int, source: StoreId

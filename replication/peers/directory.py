@@ -20,6 +20,7 @@ from dataclasses import dataclass
 
 from consensus.model.names import StoreId
 from consensus.system import clock
+from consensus.system.tasks import cancel_all
 
 MIN_REFRESH_SECONDS = 1.0
 SLOW_SECONDS = 20.0  # A member whose identity requests have timed out for this long counts as gone, and not as slow.
@@ -155,10 +156,7 @@ class PeerDirectory:
 
     async def close(self) -> None:
         """Cancel the pending identity requests."""
-        tasks = list(self._pending.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(self._pending.values())
 
     async def _find(self, matches: Callable[[PeerIdentity], bool]) -> str | None:
         member = self._find_cached(matches)

@@ -16,6 +16,7 @@ from aiohttp.tracing import Trace
 from yarl import URL
 
 from consensus.system import clock
+from consensus.system.tasks import TaskSet
 
 MAX_HANDSHAKES = 8  # In progress at the same time, per member.
 HANDSHAKE_SECONDS = 8.0  # For TCP and TLS together. A request stops waiting sooner.
@@ -58,7 +59,7 @@ class PeerConnector(TCPConnector):
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
         self._handshake_slots = defaultdict[URL, asyncio.Semaphore](lambda: asyncio.Semaphore(MAX_HANDSHAKES))
-        self._handshakes: set[asyncio.Task[Connection]] = set()
+        self._handshakes = TaskSet()
 
     async def connect(self, req: ClientRequest, traces: list[Trace], timeout: ClientTimeout) -> Connection:  # noqa: ASYNC109
         """Return the idle connection that was released last, or open a new one.
@@ -90,17 +91,13 @@ class PeerConnector(TCPConnector):
     async def cancel_handshakes(self) -> None:
         """Cancel the handshakes in progress, and wait for them to end."""
         while self._handshakes:
-            for handshake in self._handshakes:
-                handshake.cancel()
-            await asyncio.wait(self._handshakes)
+            await self._handshakes.cancel()
 
     async def _start_handshake(self, req: ClientRequest, traces: list[Trace]) -> asyncio.Task[Connection]:
         """Wait for a free slot, and start to connect. The task takes an idle connection if there is one by then."""
         slots = self._handshake_slots[req.url.origin()]
         await slots.acquire()
-        handshake = asyncio.create_task(self._reuse_or_open(req, traces, ClientTimeout(connect=HANDSHAKE_SECONDS)))
-        self._handshakes.add(handshake)
-        handshake.add_done_callback(self._handshakes.discard)
+        handshake = self._handshakes.start(self._reuse_or_open(req, traces, ClientTimeout(connect=HANDSHAKE_SECONDS)))
         handshake.add_done_callback(lambda _: slots.release())
         return handshake
 

@@ -12,6 +12,7 @@ from dataclasses import replace
 from functools import partial
 
 from consensus.model.names import Digest, RepositoryName, StoreId
+from consensus.system.tasks import TaskSet
 from node.registry.remote.progress import ProgressFanout
 from node.registry.remote.reader import DownloadReader
 from node.replicator.rpc import ReplicatorClient
@@ -98,7 +99,7 @@ class RemoteBlobs:
         self._any_delivers = any_delivers
         self._find_source = find_source
         self._pull_reporter = PullReporter(replicator.record_reads)
-        self._prefetch_tasks: set[asyncio.Task[bool]] = set()
+        self._prefetch_tasks = TaskSet()
         self._recent_prefetches: set[Digest] = set()
 
     async def open(self, request: BlobRequest, start: int, stop: int) -> BlobReader:
@@ -167,9 +168,7 @@ class RemoteBlobs:
     def prefetch(self, requests: Sequence[BlobRequest]) -> None:
         """Have the replicator fetch blobs that clients will probably pull soon. Best effort, in the background."""
         if requests and len(self._prefetch_tasks) < MAX_PREFETCH_TASKS:
-            task = asyncio.get_running_loop().create_task(self._replicator.prefetch(requests))
-            self._prefetch_tasks.add(task)
-            task.add_done_callback(self._prefetch_tasks.discard)
+            self._prefetch_tasks.start(self._replicator.prefetch(requests))
             digests = {request.digest for request in requests}
             self._recent_prefetches |= digests
             asyncio.get_running_loop().call_later(
@@ -195,6 +194,4 @@ class RemoteBlobs:
     async def close(self) -> None:
         """Cancel all background tasks."""
         await self._pull_reporter.close()
-        for task in self._prefetch_tasks:
-            task.cancel()
-        await asyncio.gather(*self._prefetch_tasks, return_exceptions=True)
+        await self._prefetch_tasks.cancel()

@@ -14,6 +14,7 @@ from typing import Any
 
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock
+from consensus.system.tasks import TaskSet
 from consensus.system.timeouts import wait_in_steps
 from replication.peers.client import BLOBS_PATH, IDENTITY_SECONDS, PeerClient
 from replication.peers.directory import PeerBusy, PeerError, PeerUnreachable
@@ -29,7 +30,7 @@ class StoreReachability:
     def __init__(self, peers: PeerClient) -> None:
         self._peers = peers
         self._silent_until: dict[str, float] = {}  # By store id or member name.
-        self._probes: set[asyncio.Task[StoreId | None]] = set()
+        self._probes = TaskSet()
 
     async def any_delivers(self, stores: Collection[StoreId], digest: Digest, size_bytes: int) -> bool:
         """Return whether a store confirms that it has the blob, with this size.
@@ -49,15 +50,11 @@ class StoreReachability:
 
     async def close(self) -> None:
         """Cancel the probes."""
-        for probe in self._probes:
-            probe.cancel()
-        await asyncio.gather(*self._probes, return_exceptions=True)
+        await self._probes.cancel()
 
     async def _first_found(self, probes: Iterable[Coroutine[Any, Any, StoreId | None]]) -> StoreId | None:
-        pending = {asyncio.create_task(probe) for probe in probes}
-        for task in pending:  # The slower ones run to their end, because cancelling a request closes its connection.
-            self._probes.add(task)
-            task.add_done_callback(self._probes.discard)
+        # The slower ones run to their end, because cancelling a request closes its connection.
+        pending = set(map(self._probes.start, probes))
 
         while pending:
             done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)

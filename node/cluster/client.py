@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Collection, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -60,37 +60,19 @@ class ClusterClient:
     """
 
     def __init__(self, this_member: ThisMember, others: Collection[str], peers: PeerRequester | None) -> None:
-        self._this_member = this_member
+        self.this_member = this_member
         self._members = others
         self._peers = peers
-
-    @property
-    def this_member(self) -> ThisMember:
-        """This member."""
-        return self._this_member
 
     async def call[Q: msgspec.Struct, R: MemberReply](
         self, member: str, call: PeerCall[Any, Q, R], request: Q
     ) -> R | UnreachableMember:
         """Send a request to another member and return its reply, or the reason why there is none."""
-        seconds = REQUEST_TIMEOUT_SECONDS + call.processing_seconds(request)
         assert self._peers
         try:
-            async with timeout_in_steps(seconds):
-                build = partial(build_request, call, request, seconds + MAX_DELAY_SECONDS)
-                try:
-                    response = await self._peers.request(member, build())
-                except PeerUnreachable:  # Retry once, because a pooled connection may have been closed.
-                    response = await self._peers.request(member, build())
-            if response.status != 200:
-                raise PeerProtocolError(f"{member} responded with HTTP status {response.status}")
-            reply = decode_reply(member, response.body, call.reply_type)
-        except TimeoutError:
-            return UnreachableMember(member, self._region(member), f"no response within {seconds:.0f} s")
+            return await call_member(self._peers, member, call, request)
         except PeerError as error:
-            return UnreachableMember(member, self._region(member), str(error).removeprefix(f"{member}: "))
-
-        return reply
+            return UnreachableMember(member, self._describe(member).region, str(error).removeprefix(f"{member}: "))
 
     async def call_others[Q: msgspec.Struct, R: MemberReply](
         self, call: PeerCall[Any, Q, R], request: Q
@@ -104,7 +86,7 @@ class ClusterClient:
         """Send a request to the given members concurrently. An error from this member's own handler is raised."""
         return await asyncio.gather(
             *(
-                call.handler(self, request) if name == self._this_member.member else self.call(name, call, request)
+                call.handler(self, request) if name == self.this_member.member else self.call(name, call, request)
                 for name in members
             )
         )
@@ -112,16 +94,12 @@ class ClusterClient:
     async def call_all[Q: msgspec.Struct, R: MemberReply](
         self, call: PeerCall[MemberContext, Q, R], request: Q
     ) -> list[R | UnreachableMember]:
-        """Send a request to all members concurrently, and return this member's reply first.
-
-        An error from this member's own handler is raised.
-        """
-        own, others = await asyncio.gather(call.handler(self, request), self.call_others(call, request))
-        return [own, *others]
+        """Send a request to all members, as `call_each` does, and return this member's reply first."""
+        return await self.call_each([self.this_member.member, *self.others], call, request)
 
     async def probe(self) -> Probes:
         """Find out which members are reachable, and how far they are from each other."""
-        replies = await self.call_all(calls.blob_presence, _digests_request(()))
+        replies = await self.call_all(calls.blob_presence, DigestsRequest(digests=(), include_report=False))
         return {reply.member: reply.round_trips for reply in replies if isinstance(reply, BlobPresence)}
 
     async def probe_layout(self, read: LocalReader) -> Layout:
@@ -131,37 +109,43 @@ class ClusterClient:
     async def layout(self, read: LocalReader, probes: Probes) -> Layout:
         """Read the layout. The state of a standalone node lists no members, so that node is added as the only one."""
         layout = await read(partial(read_layout, probes))
-        own = self._this_member
+        own = self.this_member
         standalone = ClusterMember(own.member, own.region, own.store_id, reachable=own.member in probes)
         return layout if layout.members else replace(layout, members=(standalone,))
 
     @property
     def regions(self) -> set[str]:
         """The regions that have a member."""
-        return {self._this_member.region, *(member.region for member in self._listed().values())}
+        return {self.this_member.region, *(member.region for member in self._listed().values())}
 
     async def presence(self, digests: Sequence[Digest]) -> list[PresenceReply]:
-        """Query every member for which of the blobs it has.
+        """Query every member for which of the blobs it has. Raises StoreError if this member's own store fails."""
 
-        Raises:
-            StoreError: this member's own store failed.
-        """
-        batches = _in_batches(digests) or [()]
-        own = self._presence_reply(self._this_member.member, await self._this_member.presence(digests))
-        others = await asyncio.gather(*(self._query_presence(member, batches) for member in self.others))
-        return [own, *others]
+        async def query(member: str) -> PresenceReply:
+            replies = await self._call_in_batches(member, calls.blob_presence, digests)
+            if isinstance(replies, UnreachableMember):
+                return PresenceReply(member, replies.region, self._describe(member).store, None, replies.reason)
+            present = tuple(digest for reply in replies for digest in reply.present)
+            presence = msgspec.structs.replace(replies[0], present=present)
+            return PresenceReply(member, presence.region, presence.store_id, presence)
+
+        return await asyncio.gather(*map(query, [self.this_member.member, *self.others]))
 
     async def request_fetch(
         self, digests: Sequence[Digest], members: Collection[str] | None
     ) -> list[FetchBlobsResponse | UnreachableMember]:
-        """Request that `members` (all members if None) fetch the blobs that they are missing.
+        """Have `members`, or all if None, fetch the blobs that they lack. The errors are this member's own."""
 
-        Raises:
-            StoreError, StateRejected, sqlite.Error: this member's own store or state failed.
-        """
-        batches = _in_batches(digests)
-        chosen = [member for member in (self._this_member.member, *self.others) if members is None or member in members]
-        return list(await asyncio.gather(*(self._request_member_fetch(member, batches) for member in chosen)))
+        async def request(member: str) -> FetchBlobsResponse | UnreachableMember:
+            replies = await self._call_in_batches(member, calls.fetches, digests)
+            if isinstance(replies, UnreachableMember):
+                return replies
+            counts = ("queued", "present", "unknown", "denied")
+            totals = {name: sum(getattr(reply, name) for reply in replies) for name in counts}
+            return msgspec.structs.replace(replies[0], **totals)
+
+        chosen = [member for member in (self.this_member.member, *self.others) if members is None or member in members]
+        return await asyncio.gather(*map(request, chosen))
 
     @property
     def others(self) -> Sequence[str]:
@@ -170,76 +154,50 @@ class ClusterClient:
 
     def unknown(self, members: Collection[str]) -> list[str]:
         """Return the names in `members` that are not members of the cluster."""
-        return sorted({*members} - {self._this_member.member, *self.others})
+        return sorted({*members} - {self.this_member.member, *self.others})
 
-    async def _query_presence(self, member: str, batches: Sequence[Sequence[Digest]]) -> PresenceReply:
-        results: list[BlobPresence] = []
-        for batch in batches:
-            response = await self.call(member, calls.blob_presence, _digests_request(batch, include_report=not results))
-            if isinstance(response, UnreachableMember):
-                return self._presence_reply(member, None, response.reason)
-            results.append(response)
-        present = tuple(digest for result in results for digest in result.present)
-        return self._presence_reply(member, msgspec.structs.replace(results[0], present=present))
+    async def _call_in_batches[R: MemberReply](
+        self, member: str, call: PeerCall[MemberContext, DigestsRequest, R], digests: Sequence[Digest]
+    ) -> list[R] | UnreachableMember:
+        replies: list[R] = []
+        for start in range(0, len(digests) or 1, MAX_DIGESTS):
+            batch = tuple(map(str, digests[start : start + MAX_DIGESTS]))
+            (reply,) = await self.call_each([member], call, DigestsRequest(digests=batch, include_report=not replies))
+            if isinstance(reply, UnreachableMember):
+                return reply
+            replies.append(reply)
+        return replies
 
-    async def _request_member_fetch(
-        self, member: str, batches: Sequence[Sequence[Digest]]
-    ) -> FetchBlobsResponse | UnreachableMember:
-        results: list[FetchBlobsResponse] = []
-        for batch in batches:
-            if member == self._this_member.member:
-                results.append(await self._this_member.request_fetch(batch))
-                continue
-            response = await self.call(member, calls.fetches, _digests_request(batch))
-            if isinstance(response, UnreachableMember):
-                return response
-            results.append(response)
-        return FetchBlobsResponse(
-            member=member,
-            region=results[0].region if results else self._region(member),
-            queued=sum(result.queued for result in results),
-            present=sum(result.present for result in results),
-            unknown=sum(result.unknown for result in results),
-            denied=sum(result.denied for result in results),
-        )
-
-    def _presence_reply(self, name: str, presence: BlobPresence | None, reason: str = "") -> PresenceReply:
-        if presence:
-            return PresenceReply(name, presence.region, presence.store_id, presence)
-        member = self._listed().get(name)
-        return PresenceReply(name, self._region(name), member.store if member else "", None, reason)
-
-    def _region(self, name: str) -> str:
-        """Return the region of a member, or an empty string if it is unknown."""
-        if name == self._this_member.member:
-            return self._this_member.region
-        member = self._listed().get(name)
-        return member.region if member else ""
+    def _describe(self, name: str) -> ClusterMember:
+        """Return a member. Its region and store are empty if they are unknown."""
+        return self._listed().get(name) or ClusterMember(name, "", "")
 
     def _listed(self) -> dict[str, ClusterMember]:
         """Return the members by name. A node whose state is missing or damaged can still make calls."""
         with suppress(StateRejected, sqlite.Error, OSError):
-            return {member.name: member for member in self._this_member.read_blocking(members)}
+            return {member.name: member for member in self.this_member.read_blocking(members)}
         return {}
 
 
-def _in_batches(digests: Sequence[Digest]) -> list[Sequence[Digest]]:
-    return [digests[offset : offset + MAX_DIGESTS] for offset in range(0, len(digests), MAX_DIGESTS)]
+async def call_member[Q: msgspec.Struct, R: MemberReply](
+    peers: PeerRequester, member: str, call: PeerCall[Any, Q, R], request: Q
+) -> R:
+    """Send a request to another member and return its reply. Raises PeerError."""
+    seconds = REQUEST_TIMEOUT_SECONDS + call.processing_seconds(request)
+    headers = [("content-type", "application/json")]
+    post = PeerRequest("POST", call.path, seconds + MAX_DELAY_SECONDS, headers, msgspec.json.encode(request))
+    try:
+        async with timeout_in_steps(seconds):
+            try:
+                response = await peers.request(member, post)
+            except PeerUnreachable:  # Retry once, because a pooled connection may have been closed.
+                response = await peers.request(member, post)
+    except TimeoutError:
+        raise PeerUnreachable(f"no response within {seconds:.0f} s") from None
 
-
-def _digests_request(digests: Sequence[Digest], *, include_report: bool = False) -> DigestsRequest:
-    return DigestsRequest(digests=tuple(map(str, digests)), include_report=include_report)
-
-
-def build_request[Q: msgspec.Struct](call: PeerCall[Any, Q, Any], request: Q, timeout_seconds: float) -> PeerRequest:
-    """Build the HTTP request for a call. It can be sent only once."""
-    body = msgspec.json.encode(request)
-
-    async def chunks() -> AsyncIterator[bytes]:
-        yield body
-
-    headers = [("content-type", "application/json"), ("content-length", str(len(body)))]
-    return PeerRequest("POST", call.path, headers, chunks(), expect_continue=False, timeout_seconds=timeout_seconds)
+    if response.status != 200:
+        raise PeerProtocolError(f"{member} responded with HTTP status {response.status}")
+    return decode_reply(member, response.body, call.reply_type)
 
 
 def decode_reply[R: MemberReply](member: str, body: bytes, reply_type: type[R]) -> R:

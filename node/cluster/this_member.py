@@ -144,16 +144,11 @@ class ThisMember:
         self.store_id = blobs.store_id
         self.listing = StoreListing(blobs)
         self.state_dir = state
-        self._blobs = blobs
+        self.store = blobs
         self.replicator = replicator
         self._metadata = metadata
         self._round_trips: dict[str, float] = {}
         self._round_trips_expire_at = -math.inf
-
-    @property
-    def store(self) -> NodeStore:
-        """The member's blob store, for maintenance."""
-        return self._blobs
 
     async def status(self) -> MemberStatus:
         """Return the replicator's report and the scrub report for the store."""
@@ -197,7 +192,7 @@ class ThisMember:
         Raises:
             StoreError: the store failed.
         """
-        present = await self._blobs.present(digests)
+        present = await self.store.present(digests)
         replicator_report = await self._report() if include_report else None
         return BlobPresence(
             member=self.member,
@@ -223,7 +218,7 @@ class ThisMember:
         Raises:
             StoreError, StateRejected, sqlite.Error: the store or the state failed.
         """
-        present = set(await self._blobs.present(digests))
+        present = set(await self.store.present(digests))
         missing = [digest for digest in digests if digest not in present]
         records = await self.lookup_blobs(missing)
         is_witness = (await self.read_local(limited_roles)).get(self.member) == "witness"
@@ -251,18 +246,18 @@ class ThisMember:
             StoreError: the store failed.
         """
         digests = list(sizes)
-        job_size = CONFIRMS_PER_JOB if self._blobs.stores_locally else 1
+        job_size = CONFIRMS_PER_JOB if self.store.stores_locally else 1
         batches = [digests[start : start + job_size] for start in range(0, len(digests), job_size)]
         jobs = iter(batches)
 
         def confirm_each(job: list[Digest]) -> None:
             for digest in job:
-                if self._blobs.confirm(digest, sizes[digest]):
+                if self.store.confirm(digest, sizes[digest]):
                     on_stored(digest)
 
         async def worker() -> None:
             for job in jobs:
-                await threads.run(self._blobs.committers, partial(confirm_each, job))
+                await threads.run(self.store.committers, partial(confirm_each, job))
 
         await run_all(worker() for _ in batches[:MAX_CONCURRENT_CONFIRMS])
 
@@ -283,7 +278,7 @@ class ThisMember:
         if self.member in await self.read_local(limited_roles):
             policy = ReplicationPolicy()
         policy = policy.with_regions(await self.read_local(full_regions))
-        scan = PolicyScan(policy, self.region, self._blobs.was_listed)
+        scan = PolicyScan(policy, self.region, self.store.was_listed)
         sizes: dict[Digest, int] = {}
         sizes_by_repository: defaultdict[str, list[int]] = defaultdict(list)
         deadline = clock.monotonic() + PLAN_SECONDS
@@ -292,8 +287,8 @@ class ThisMember:
         while max_index and clock.monotonic() < deadline and len(sizes) < MAX_PLAN_BLOBS:
             started = clock.monotonic()
             fetches, max_index = await self.read_local(partial(_scan_batch, scan, max_index))
-            unlisted = [] if self._blobs.stores_locally else list({fetch.digest for _, fetch in fetches} - sizes.keys())
-            present = set(await self._blobs.present(unlisted))
+            unlisted = [] if self.store.stores_locally else list({fetch.digest for _, fetch in fetches} - sizes.keys())
+            present = set(await self.store.present(unlisted))
             for repository, fetch in fetches:
                 if fetch.digest not in sizes and fetch.digest not in present:
                     sizes[fetch.digest] = fetch.size_bytes
@@ -324,14 +319,6 @@ class ThisMember:
         excluded = {*unlinked, *unknown}
         records = await self.lookup_blobs([digest for digest in digests if digest not in excluded])
         return {request.digest: request for request in self._allowed_requests(records)}
-
-    async def received_bytes(self, digests: Collection[Digest]) -> int:
-        """Return the number of bytes received so far for those of the blobs that are being fetched."""
-        report = await self._report()
-        if report is None:
-            return 0
-        names = set(map(str, digests))
-        return sum(transfer.received_bytes for transfer in report.transfers if transfer.digest in names)
 
     async def round_trips(self) -> dict[str, float]:
         """Return the round trip in seconds to each member. Load does not change it, so all gateways rank alike."""
@@ -368,30 +355,14 @@ class ThisMember:
 
         return await self.read_local(query)
 
-    async def references(self, digest: Digest, limit: int) -> tuple[list[str], list[tuple[str, Digest]]]:
-        """Return up to `limit` repositories that contain the blob, and up to `limit` manifests that reference it.
-
-        Each manifest is a pair of repository and digest.
-        """
-        return await self.read_local(
-            lambda txn: (txn.repositories_with(digest, limit), txn.manifests_referencing(digest, limit))
-        )
-
     async def read_blob(self, grant: ReadGrant, max_bytes: int) -> bytes:
-        """Return the start of a blob in this member's store. This fetches nothing, and does not count as a pull.
-
-        Raises:
-            StoreError: the blob is not in the store, or the store failed.
-        """
-        with closing(await self._blobs.open(grant.digest)) as reader:
-            content = b""
-            while remaining := min(reader.size_bytes, max_bytes) - len(content):
-                content += await reader.read(len(content), remaining)
-            return content
+        """Return the start of a blob in this member's store, without a fetch or a counted pull. Raises StoreError."""
+        with closing(await self.store.open(grant.digest)) as reader:
+            return await reader.read(0, min(reader.size_bytes, max_bytes))
 
     async def stream_blob(self, grant: ReadGrant) -> AsyncGenerator[bytes]:
         """Yield the content of a blob in this member's store. It has the properties and errors of `read_blob`."""
-        with closing(await self._blobs.open(grant.digest)) as reader:
+        with closing(await self.store.open(grant.digest)) as reader:
             offset = 0
             while remaining := reader.size_bytes - offset:
                 chunk = await reader.read(offset, min(remaining, STREAM_CHUNK_BYTES))
@@ -409,12 +380,15 @@ class ThisMember:
         progress = (-1, 0)
         deadline = 0.0
         while True:
-            present = await self._blobs.present(digests)
+            present = await self.store.present(digests)
             missing = list(set(digests) - set(present))
             if not missing:
                 return
 
-            current = (len(missing), await self.received_bytes(missing))
+            report = await self._report()
+            names = set(map(str, missing))
+            transfers = [transfer for transfer in report.transfers if transfer.digest in names] if report else []
+            current = (len(missing), sum(transfer.received_bytes for transfer in transfers))
             if current != progress:
                 progress = current
                 deadline = clock.monotonic() + FETCH_STALL_SECONDS
@@ -461,15 +435,12 @@ class ThisMember:
 
     def _allowed_requests(self, records: Mapping[Digest, BlobRecord]) -> list[BlobRequest]:
         """Return fetch requests for the blobs that residency rules allow in this region."""
-        return [
-            self._blob_request(digest, record)
-            for digest, record in records.items()
-            if self.region not in record.denied_regions
-        ]
-
-    def _blob_request(self, digest: Digest, record: BlobRecord) -> BlobRequest:
-        locations = tuple(store for store in record.locations if store != self.store_id)
-        return BlobRequest(digest, record.facts.size_bytes, locations, record.facts.parts, record.facts.pushed_ms)
+        requests = []
+        for digest, (facts, locations, denied_regions) in records.items():
+            if self.region not in denied_regions:
+                sources = tuple(store for store in locations if store != self.store_id)
+                requests.append(BlobRequest(digest, facts.size_bytes, sources, facts.parts, facts.pushed_ms))
+        return requests
 
 
 def _scan_batch(scan: PolicyScan, max_index: int, txn: ReadTxn) -> tuple[list[tuple[str, PlannedFetch]], int]:

@@ -9,7 +9,6 @@ from functools import partial
 from pathlib import Path
 
 from node.api.oci.upload_proxy import UploadProxy
-from node.api.peer.app import IdentityResponse
 from node.cluster.client import ClusterClient
 from node.cluster.inventory_db import advertised_locations, inventory_file
 from node.cluster.membership import MemberView, open_member_view
@@ -34,13 +33,14 @@ from replication.copies.targets import Targets
 from replication.copies.uploads import UploadCopier
 from replication.fetch.passthrough import PassthroughManager
 from replication.peers.client import PeerClient
+from replication.peers.directory import PeerIdentity
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterServices:
     """A gateway's clients for reaching other nodes, and the components behind its peer API."""
 
-    peer_identity: IdentityResponse
+    peer_identity: PeerIdentity
     remote_blobs: RemoteBlobs
     remote: RemoteRegions
     upload_proxy: UploadProxy
@@ -76,7 +76,9 @@ async def connect(
     stack.push_async_callback(replicator.close)
 
     remote_blobs = _remote_blobs(launch, peers, replicator, stack, blobs=blobs, downloads=downloads)
-    peer_identity = IdentityResponse.from_config(identity, config, blobs.store_id)
+    peer_identity = PeerIdentity(
+        config.node.name, identity.node_id, blobs.store_id, config.node.region, bool(config.bucket), config.cluster.id
+    )
     this_member = ThisMember(
         config.node.name,
         config.node.region,

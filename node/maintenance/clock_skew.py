@@ -92,9 +92,7 @@ class ClockSkewCheck:
     async def _read_clock(self, member: str) -> int | None:
         """Read a member's clock from the Date header of any response, whose latency is well within the allowed skew."""
         assert self._peers
-        request = PeerRequest(
-            "GET", IDENTITY_PATH, [], None, expect_continue=False, timeout_seconds=RESPONSE_TIMEOUT_SECONDS
-        )
+        request = PeerRequest("GET", IDENTITY_PATH, RESPONSE_TIMEOUT_SECONDS)
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT_SECONDS):
                 response = await self._peers.request(member, request)

@@ -15,9 +15,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
-import msgspec
-
-from consensus.errors import DECODE_ERRORS, LogUnavailable
+from consensus.errors import LogUnavailable
 from consensus.model.names import Digest, StoreId
 from consensus.state.read.events import latest_cursor
 from consensus.state.read.gc_queries import grace_seconds, unlinked_and_unknown_blobs
@@ -25,20 +23,20 @@ from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node import pace
 from node.cluster import calls
-from node.cluster.client import build_request
+from node.cluster.client import call_member
 from node.cluster.roles import placement_policy
 from node.cluster.settings import current_settings
 from node.cluster.store_listing import Shard, StoreListing
 from node.config.schema import Config
 from node.metadata.background_reads import LocalReader
 from node.metadata.consistency import CatchUpStatus
-from node.replicator.gossip import GossipPeers
 from node.runtime import threads
 from node.runtime.disk_space import SpaceLimit, missing_bytes
-from node.schemas.replication import BlobPresence, DigestsRequest
+from node.schemas.replication import DigestsRequest
 from node.storage.base import age_cutoff
 from node.storage.filesystem import FilesystemStore
 from node.telemetry import metrics
+from replication.peers.client import PeerClient
 from replication.peers.directory import PeerError
 from replication.placement.eviction import CachedBlob, bytes_to_evict, is_evictable, least_recently_read
 from replication.placement.scan import PolicyScan
@@ -49,7 +47,6 @@ SPACE_CHECK_SECONDS = 5.0  # The time between two checks of the free space, whil
 MIN_AGE_SECONDS = 1200.0  # By this age, even a very slow push that found its blob here has recorded that in the log.
 MAX_CANDIDATES = 10_000  # Per scan.
 BATCH_SIZE = 500
-RESPONSE_TIMEOUT_SECONDS = 10.0
 
 log = logging.getLogger(__name__)
 
@@ -67,7 +64,7 @@ class CacheEvictor:
         region: str,
         listing: StoreListing,
         blobs: FilesystemStore,
-        peers: GossipPeers,
+        peers: PeerClient,
         config: Config,
         *,
         get_status: Callable[[], Awaitable[CatchUpStatus]],
@@ -244,15 +241,9 @@ class CacheEvictor:
     async def _confirm_presence(self, store: StoreId, digests: Sequence[Digest]) -> set[Digest]:
         """Return the blobs that the store's member confirms now, or an empty set if it does not respond."""
         member = await self._peers.directory.find_by_store(store)
-        if member is None:
-            return set()
         query = DigestsRequest(digests=tuple(map(str, digests)), include_report=False)
-        request = build_request(calls.blob_presence, query, RESPONSE_TIMEOUT_SECONDS)
-        try:
-            async with asyncio.timeout(RESPONSE_TIMEOUT_SECONDS):
-                response = await self._peers.request(member, request)
-            presence = msgspec.json.decode(response.body, type=BlobPresence) if response.status == 200 else None
-        except (PeerError, TimeoutError, *DECODE_ERRORS):
-            return set()
-        present = {*presence.present} if presence and presence.store_id == store else set[str]()
-        return {digest for digest in digests if str(digest) in present}
+        with suppress(PeerError):
+            presence = await call_member(self._peers, member, calls.blob_presence, query) if member else None
+            if presence and presence.store_id == store:
+                return {digest for digest in digests if str(digest) in presence.present}
+        return set()

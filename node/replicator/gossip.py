@@ -254,14 +254,7 @@ class InventoryIndex:
             return None  # The member shares this node's bucket, so it would advertise the same blobs.
 
         cursor = await self._run(partial(self._inventory.cursor, member))
-        request = PeerRequest(
-            "GET",
-            f"{INVENTORY_PATH}?{cursor.query}&wait=1",
-            (),
-            None,
-            expect_continue=False,
-            timeout_seconds=RESPONSE_TIMEOUT_SECONDS,
-        )
+        request = PeerRequest("GET", f"{INVENTORY_PATH}?{cursor.query}&wait=1", RESPONSE_TIMEOUT_SECONDS)
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT_SECONDS):
                 response = await peers.request(member, request)

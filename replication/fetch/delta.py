@@ -18,7 +18,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from itertools import takewhile
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock
@@ -27,9 +27,9 @@ from replication.fetch import chunks
 from replication.fetch.chunks import Chunker, Match, Matches
 from replication.fetch.outcomes import BytesBySource
 from replication.fetch.ratelimit import BandwidthConsumer, BandwidthLimiter
-from replication.fetch.sources import BlobRequest, Priority, RangeResponse
+from replication.fetch.sources import BlobRequest, Priority
 from replication.peers.directory import PeerError, PeerProtocolError
-from replication.peers.messages import MAX_LISTED_RANGES, TransferCause, TransferReason
+from replication.peers.messages import MAX_LISTED_RANGES, RangeResponse, TransferCause, TransferReason
 from replication.stores import BlobNotFound, BlobReader, BlobStore, StoreError, StoreFailed
 
 MIN_BLOB_BYTES = 4 * 1024 * 1024 + 1  # A smaller blob arrives in about the time that its chunk list would take.
@@ -52,11 +52,6 @@ log = logging.getLogger(__name__)
 
 class DeltaFailed(Exception):
     """A range could not be assembled from the base and a source. Request it again without the base."""
-
-
-class _AssembledRange(NamedTuple):
-    size_bytes: int
-    chunks: AsyncIterator[bytes]
 
 
 class DeltaSource(Protocol):
@@ -154,7 +149,7 @@ class Delta:
                 parts: list[range | Match] = [*gaps, *matches.within(span.start, span.stop)]
                 parts.sort(key=lambda part: part.start)
                 content = await stack.enter_async_context(aclosing(self._assemble(parts, read_gap)))
-                yield _AssembledRange(request.size_bytes, content)
+                yield RangeResponse(request.size_bytes, content)
         except (PeerError, StoreError) as error:
             self.give_up(str(error))
             raise DeltaFailed from error

@@ -13,7 +13,7 @@ TransferError
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
@@ -24,7 +24,7 @@ from consensus.system import clock, tracing
 from consensus.system.backoff import backoff_seconds
 from replication.fetch.verify import PartDigests
 from replication.peers.directory import PeerProtocolError
-from replication.peers.messages import NO_REASON, TransferReason
+from replication.peers.messages import NO_REASON, RangeResponse, TransferReason
 
 LOOKUP_SECONDS = 0.25  # The time between the first two lookups of a blob's advertised sources. It then doubles.
 MAX_LOOKUP_SECONDS = 2.0
@@ -124,18 +124,6 @@ class TooManyTransfers(TransferError):
 
 class ReplicatorUnavailable(TransferError):
     """The replicator process is not running or does not respond. It is restarted automatically."""
-
-
-class RangeResponse(Protocol):
-    """The response to a range request for a blob."""
-
-    @property
-    def size_bytes(self) -> int:
-        """The size of the whole blob."""
-
-    @property
-    def chunks(self) -> AsyncIterator[bytes]:
-        """The bytes of the requested range. Iteration raises PeerError if the stream breaks or stalls."""
 
 
 class BlobSource(Protocol):

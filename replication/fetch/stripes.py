@@ -10,14 +10,14 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
 
 from consensus.model.names import StoreId
 from consensus.system.tasks import cancel_all
 from replication.fetch.sources import BlobRequest, BlobSource, require_size
 from replication.peers.directory import PeerProtocolError, PeerUnreachable
+from replication.peers.messages import RangeResponse
 
 MIN_STRIPE_BYTES = 12 * 1024  # Fits in the initial window, together with the HTTP headers.
 MAX_STRIPES = 32
@@ -35,71 +35,61 @@ def stripe_size(total_bytes: int, max_stripes: int) -> int:
     return max(MIN_STRIPE_BYTES, math.ceil(total_bytes / max_stripes))
 
 
-@dataclass(slots=True)
-class _Stripe:
-    start: int
-    stop: int
-    chunks: list[bytes] = field(default_factory=list)  # Received, but not yet passed on.
+@asynccontextmanager
+async def stream_stripes(
+    source: BlobSource, store: StoreId, blob: BlobRequest, span: range, stripe_bytes: int
+) -> AsyncIterator[RangeResponse]:
+    """Request a range in equal stripes of at most `stripe_bytes`, and cancel the unfinished ones when the block ends.
 
+    The bytes are yielded in order. If a stripe fails, PeerError is raised after all bytes before the failure.
+    """
+    changed = asyncio.Event()
 
-class StripedRange:
-    """The bytes from `start` to `stop` (exclusive) of a blob, in equal stripes of at most `stripe_bytes`."""
-
-    def __init__(self, blob: BlobRequest, start: int, stop: int, stripe_bytes: int) -> None:
-        self.size_bytes = blob.size_bytes
-        self.chunks = self._in_order()
-        self._digest = blob.digest
-        self._reason = blob.reason
-        count = math.ceil((stop - start) / stripe_bytes)
-        step = math.ceil((stop - start) / count)
-        self._stripes = [_Stripe(offset, min(offset + step, stop)) for offset in range(start, stop, step)]
-        self._tasks: list[asyncio.Task[None]] = []
-        self._changed = asyncio.Event()
-
-    @asynccontextmanager
-    async def open(self, source: BlobSource, store: StoreId) -> AsyncIterator[StripedRange]:
-        """Request all stripes from `store`, and cancel those that are unfinished when the block ends.
-
-        `chunks` yields the bytes in order. If a stripe fails, it raises PeerError after all bytes before the failure.
-        """
-        self._tasks = [asyncio.create_task(self._receive(source, store, stripe)) for stripe in self._stripes]
+    async def receive(stripe: range, chunks: list[bytes]) -> None:
+        missing_bytes = len(stripe)
         try:
-            yield self
-        finally:
-            await cancel_all(self._tasks)
-
-    async def _receive(self, source: BlobSource, store: StoreId, stripe: _Stripe) -> None:
-        missing_bytes = stripe.stop - stripe.start
-        try:
-            async with source.stream_blob(store, self._digest, stripe.start, stripe.stop, self._reason) as stream:
-                require_size(stream, self.size_bytes)
+            async with source.stream_blob(store, blob.digest, stripe.start, stripe.stop, blob.reason) as stream:
+                require_size(stream, blob.size_bytes)
                 async for chunk in stream.chunks:
                     missing_bytes -= len(chunk)
                     if missing_bytes < 0:
                         raise PeerProtocolError("the source sent more bytes than were requested")
-                    stripe.chunks.append(chunk)
-                    self._changed.set()
+                    chunks.append(chunk)
+                    changed.set()
             if missing_bytes:
                 raise PeerUnreachable("the source ended the response early")
         finally:
-            self._changed.set()
+            changed.set()
 
-    async def _in_order(self) -> AsyncIterator[bytes]:
-        """Yield all contiguous bytes that have arrived as one chunk, because each chunk costs a write in a thread."""
-        ready: list[bytes] = []
-        for stripe, task in zip(self._stripes, self._tasks, strict=True):
-            while True:
-                ready += stripe.chunks
-                stripe.chunks.clear()
-                if task.done() and not task.exception():
-                    break
-                if ready:
-                    yield b"".join(ready)
-                    ready.clear()
-                elif task.done():
-                    task.result()
-                else:
-                    self._changed.clear()
-                    await self._changed.wait()
-        if ready:
-            yield b"".join(ready)
+    step = math.ceil(len(span) / math.ceil(len(span) / stripe_bytes))
+    stripes = {}
+    for offset in range(0, len(span), step):
+        chunks: list[bytes] = []
+        stripes[asyncio.create_task(receive(span[offset : offset + step], chunks))] = chunks
+    try:
+        yield RangeResponse(blob.size_bytes, _in_order(stripes, changed))
+    finally:
+        await cancel_all(stripes)
+
+
+async def _in_order(stripes: Mapping[asyncio.Task[None], list[bytes]], changed: asyncio.Event) -> AsyncIterator[bytes]:
+    """Yield all contiguous bytes that have arrived as one chunk, because each chunk costs a write in a thread."""
+    ready: list[bytes] = []
+    for task, chunks in stripes.items():
+        while True:
+            ready += chunks
+            chunks.clear()
+            if task.done() and not task.exception():
+                break
+
+            if ready:
+                yield b"".join(ready)
+                ready.clear()
+            elif task.done():
+                task.result()
+            else:
+                changed.clear()
+                await changed.wait()
+
+    if ready:
+        yield b"".join(ready)

@@ -48,7 +48,6 @@ from replication.fetch.sources import (
     BlobSource,
     Deliveries,
     Priority,
-    RangeResponse,
     SourcesUnreachable,
     TransferAborted,
     TransferCorrupt,
@@ -56,7 +55,7 @@ from replication.fetch.sources import (
     require_size,
 )
 from replication.peers.directory import DISTANT_SECONDS, PeerError, PeerProtocolError, PeerUnreachable
-from replication.peers.messages import TransferCause
+from replication.peers.messages import RangeResponse, TransferCause
 from replication.stores import (
     BlobNotFound,
     BlobStore,
@@ -428,7 +427,9 @@ class Transfer(TransferProgress):
         if any(next_slice.matches.within(start, stop)):
             return self._delta.open(request.source, range(start, stop), next_slice.matches)
         if 0 < next_slice.stripe_bytes < stop - start:
-            return stripes.StripedRange(blob, start, stop, next_slice.stripe_bytes).open(self._source, request.source)
+            return stripes.stream_stripes(
+                self._source, request.source, blob, range(start, stop), next_slice.stripe_bytes
+            )
         return self._source.stream_blob(request.source, blob.digest, start, stop, blob.reason)
 
     def _cancellation_cause(self, scheduler: RangeScheduler, request: RangeRequest) -> FailureCause | None:

@@ -15,7 +15,6 @@ import ssl
 from collections import defaultdict, deque
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
 from typing import Any
@@ -55,6 +54,7 @@ from replication.peers.messages import (
     BlobBatchRequest,
     PeerRequest,
     PeerResponse,
+    RangeResponse,
     RemoteUpload,
     TransferReason,
 )
@@ -83,23 +83,6 @@ REMEMBERED_ROUNDS = 300  # Of probes, which is an hour. A member that was fast i
 BLOBS_PATH = "/meridian/peer/v1/blobs"
 IDENTITY_PATH = "/meridian/peer/v1/identity"
 UPLOADS_PATH = "/meridian/peer/v1/uploads"
-
-
-class _Identity(msgspec.Struct, frozen=True):
-    cluster_id: str
-    node_id: str
-    member: str
-    region: str
-    store_id: str
-    shares_store: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class BlobStream:
-    """A response to a range request. `size_bytes` is the size of the whole blob; `chunks` yields the range."""
-
-    size_bytes: int
-    chunks: AsyncIterator[bytes]
 
 
 def _create_socket(congestion_control: bytes, address: aiohttp.AddrInfoType) -> socket.socket:
@@ -156,6 +139,7 @@ class PeerClient:
             trust_env=False,
         )
         self.directory = PeerDirectory(self._addresses, self.identity)
+        self.store_of = self.directory.store_of
         self._rtt_seconds: dict[str, float] = {}  # The duration of the fastest request of the last round of probes.
         self._earlier_rtt_seconds = defaultdict[str, deque[float]](partial(deque, maxlen=REMEMBERED_ROUNDS))
         self._responded_at: dict[str, float] = {}
@@ -175,12 +159,12 @@ class PeerClient:
         """Request the member's identity. The first response also gives an initial round-trip time estimate."""
         started_at = clock.monotonic()
         with self._translate_errors(member):
-            request = self._send(member, "GET", IDENTITY_PATH, timeout=_timeout(STALL_SECONDS))
+            request = self._send(member, "GET", IDENTITY_PATH)
             async with timeout_in_steps(IDENTITY_SECONDS), request as response:
                 body = await self._read_body(member, response)
 
         try:
-            identity = msgspec.json.decode(body, type=_Identity)
+            identity = msgspec.json.decode(body, type=PeerIdentity)
         except DECODE_ERRORS as error:
             raise PeerProtocolError(f"member {member} returned an invalid identity: {error}") from error
         if (identity.member, identity.cluster_id) != (member, self._cluster_id):
@@ -192,14 +176,12 @@ class PeerClient:
         if member not in self._rtt_seconds:
             self._rtt_seconds[member] = clock.monotonic() - started_at
             self._kernel_rtt_seconds[member] = self._connector.network_rtt_seconds(self._addresses.get(member, ""))
-        return PeerIdentity(
-            member, identity.node_id, StoreId(identity.store_id), identity.region, identity.shares_store
-        )
+        return identity
 
     @asynccontextmanager
     async def stream_blob(
         self, store: StoreId, digest: Digest, start: int, stop: int, reason: TransferReason = NO_REASON
-    ) -> AsyncIterator[BlobStream]:
+    ) -> AsyncIterator[RangeResponse]:
         """Stream the bytes from `start` to `stop` (exclusive) of a blob in the given store.
 
         Several members may share a store. If a member fails, or the request is cancelled after a long wait for its
@@ -212,7 +194,7 @@ class PeerClient:
         started_at = clock.monotonic()
         responded = False
         try:
-            async with self._send(member, "GET", path, headers=headers, timeout=_timeout(STALL_SECONDS)) as response:
+            async with self._send(member, "GET", path, headers=headers) as response:
                 responded = True
                 if response.status == 404:
                     raise PeerBlobNotFound(f"member {member} does not have the blob")
@@ -225,7 +207,7 @@ class PeerClient:
                 if response.status >= 500:
                     self.directory.invalidate(member)
                     raise PeerUnreachable(f"member {member} returned HTTP status {response.status}")
-                yield BlobStream(_validate_range(response, start, stop), self._chunks(member, response))
+                yield RangeResponse(_validate_range(response, start, stop), self._chunks(member, response))
         except asyncio.CancelledError:
             is_late = not responded and clock.monotonic() - started_at >= UNRESPONSIVE_SECONDS
             if is_late and not self.is_responding(member):
@@ -274,7 +256,7 @@ class PeerClient:
 
         options = {"data": body or None, "headers": [*headers, (REGION_HEADER, self._region)]}
         method = "POST" if body else "GET"
-        async with self._send(member, method, path, timeout=_timeout(STALL_SECONDS), **options) as response:
+        async with self._send(member, method, path, **options) as response:
             if response.status != status:
                 raise PeerProtocolError(f"member {member} returned HTTP status {response.status} for {path}")
             with self._translate_errors(member):
@@ -300,8 +282,7 @@ class PeerClient:
         reason = TransferReason(remote_upload.cause, remote_upload.repository)
         headers = [("range", f"bytes={span}"), (REGION_HEADER, self._region), *reason.headers]
         path = f"{UPLOADS_PATH}/{remote_upload.token}?repository={remote_upload.repository}"
-        timeout = _timeout(STALL_SECONDS)
-        async with self._send(remote_upload.member, method, path, headers=headers, timeout=timeout) as response:
+        async with self._send(remote_upload.member, method, path, headers=headers) as response:
             if response.status == 404:
                 raise UploadEnded(f"the upload no longer exists on member {remote_upload.member}")
             if response.status >= 500:
@@ -309,10 +290,6 @@ class PeerClient:
             if response.status not in (204, 206):
                 raise PeerProtocolError(f"unexpected response (status {response.status}) to an upload read of {span}")
             yield response
-
-    async def store_of(self, member: str) -> StoreId | None:
-        """Return the member's store ID, or None if another member has already claimed that ID."""
-        return await self.directory.store_of(member)
 
     def is_responding(self, member: str) -> bool:
         """Return whether the member has just sent a response to any request, or a part of one."""
@@ -440,12 +417,14 @@ class PeerClient:
 
         If the response arrives before the request body has been sent in full, the rest of the body is not sent.
         """
-        timeout = _timeout(request.timeout_seconds)
+        body = request.body
         options = {
-            "data": request.body and self._until_cut(member, request.target, request.body),
+            "data": io.BytesIO(body)
+            if isinstance(body, bytes)
+            else body and self._until_cut(member, request.target, body),
             "expect100": request.expect_continue,
             "headers": [*request.headers, (REGION_HEADER, self._region)],
-            "timeout": timeout,
+            "timeout": _timeout(request.timeout_seconds),
         }
         async with self._send(member, request.method, request.target, **options) as response:
             headers = [
@@ -466,6 +445,7 @@ class PeerClient:
 
         url = URL(f"https://{address}{target}", encoded=True)
         name = f"{member}.{self._cluster_id}.meridian"
+        options.setdefault("timeout", _timeout(STALL_SECONDS))
         options["ssl"] = self._tls() if callable(self._tls) else self._tls
         options["headers"] = list(options.get("headers", ()))
         if recipient := self._qualified_id(member):

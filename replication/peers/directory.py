@@ -16,7 +16,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from consensus.model.names import StoreId
 from consensus.system import clock
@@ -58,8 +59,7 @@ class PeerBlobDenied(PeerError):
     """A residency rule does not allow the blob in this region. This node may not have applied the rule yet."""
 
 
-@dataclass(frozen=True, slots=True)
-class PeerIdentity:
+class PeerIdentity(Struct, frozen=True, omit_defaults=True):
     """The identity that a member reports.
 
     If `shares_store` is true, other members in the same region may use the same store.
@@ -70,6 +70,7 @@ class PeerIdentity:
     store_id: StoreId
     region: str
     shares_store: bool = False
+    cluster_id: str = ""
 
     def may_share_store_with(self, other: PeerIdentity) -> bool:
         """Return whether this member and `other` are allowed to use the same store."""

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import StrEnum, auto
-from typing import Annotated, Protocol
+from typing import Annotated, NamedTuple, Protocol
 
 import msgspec
 
@@ -135,10 +135,10 @@ class PeerRequest:
 
     method: str
     target: str
-    headers: Sequence[tuple[str, str]]
-    body: AsyncIterator[bytes] | None
-    expect_continue: bool
     timeout_seconds: float
+    headers: Sequence[tuple[str, str]] = ()
+    body: AsyncIterator[bytes] | bytes | None = None
+    expect_continue: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,3 +169,10 @@ class RemoteUpload:
     repository: str
     token: str
     cause: TransferCause = field(default=TransferCause.SECOND_COPY, compare=False)
+
+
+class RangeResponse(NamedTuple):
+    """The size of a whole blob, and the bytes of a requested range. `chunks` raises PeerError if the stream fails."""
+
+    size_bytes: int
+    chunks: AsyncIterator[bytes]

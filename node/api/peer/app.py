@@ -14,9 +14,6 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-import msgspec
-
-from consensus.model.names import StoreId
 from consensus.system import sqlite
 from node.access import UNRESTRICTED, NoAuthentication
 from node.api.oci import blobs, routes
@@ -31,12 +28,10 @@ from node.http.errors import MalformedRequest, Overloaded, RouteUnknown
 from node.http.request import Observer, Request
 from node.http.response import Header, Response, json_response
 from node.registry.service import Registry
-from node.runtime.identity import NodeIdentity
+from replication.peers.client import BLOBS_PATH, IDENTITY_PATH
+from replication.peers.directory import PeerIdentity
 from replication.peers.inventory import INVENTORY_PATH, LONG_POLL_SECONDS
 from replication.peers.messages import BLOB_BATCH_PATH, CHUNK_LIST_PATH
-
-IDENTITY_PATH = b"/meridian/peer/v1/identity"
-BLOBS_PREFIX = b"/meridian/peer/v1/blobs/"
 
 _NUMBER = re.compile(r"[0-9]{1,18}", re.ASCII)
 _MSGPACK_CONTENT_TYPE: Header = (b"content-type", b"application/msgpack")
@@ -44,32 +39,9 @@ _MSGPACK_CONTENT_TYPE: Header = (b"content-type", b"application/msgpack")
 PEER_BLOB = Route("peer_blob", dict.fromkeys(("GET", "HEAD"), Endpoint(None, blobs.get_local_blob)))
 
 
-class IdentityResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The identity that a node reports to its peers."""
-
-    cluster_id: str
-    node_id: str
-    member: str
-    region: str
-    store_id: str
-    shares_store: bool = False
-
-    @classmethod
-    def from_config(cls, identity: NodeIdentity, config: Config, store_id: StoreId) -> IdentityResponse:
-        """Build the identity of this node, whose store has the id `store_id`."""
-        return cls(
-            cluster_id=config.cluster.id,
-            node_id=identity.node_id,
-            member=config.node.name,
-            region=config.node.region,
-            store_id=store_id,
-            shares_store=bool(config.bucket),
-        )
-
-
 def create_peer_app(
     registry: Registry,
-    peer_identity: IdentityResponse,
+    peer_identity: PeerIdentity,
     *,
     config: Config,
     inventory: Path,
@@ -106,10 +78,11 @@ def create_peer_app(
         return Response(200, (_MSGPACK_CONTENT_TYPE,), page.encode())
 
     exact = {
-        IDENTITY_PATH: Route("identity", {"GET": Endpoint(None, get_identity)}),
+        IDENTITY_PATH.encode(): Route("identity", {"GET": Endpoint(None, get_identity)}),
         INVENTORY_PATH.encode(): Route("inventory", {"GET": Endpoint(None, get_inventory)}),
         BLOB_BATCH_PATH.encode(): BLOB_BATCH,
         CHUNK_LIST_PATH.encode(): ChunkLists().route,
+        f"{BLOBS_PATH}/".encode(): PEER_BLOB,
         **extra_routes,
     }
     member_access = AccessControl(NoAuthentication(UNRESTRICTED))  # The listener accepts only members' certificates.
@@ -131,8 +104,6 @@ def _match(exact: Mapping[bytes, Route], path: bytes) -> RouteMatch:
     parent, _, last = path.rpartition(b"/")
     if parent + b"/" in exact:
         return RouteMatch(exact[parent + b"/"], None, (last.decode("latin-1"),))
-    if path.startswith(BLOBS_PREFIX):
-        return RouteMatch(PEER_BLOB, None, (path.removeprefix(BLOBS_PREFIX).decode("latin-1"),))
     matched = routes.match(path)
     if matched.route is not routes.UPLOAD:
         raise RouteUnknown("the peer API has no such endpoint")

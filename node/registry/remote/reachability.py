@@ -116,9 +116,7 @@ class StoreReachability:
         if member is None:
             raise PeerUnreachable(f"no reachable member has store {store}")
 
-        path = f"{BLOBS_PATH}/{digest}"
-        seconds = (MAX_WAITS + 1) * IDENTITY_SECONDS
-        request = PeerRequest("HEAD", path, (), None, expect_continue=False, timeout_seconds=seconds)
+        request = PeerRequest("HEAD", f"{BLOBS_PATH}/{digest}", (MAX_WAITS + 1) * IDENTITY_SECONDS)
         response = await self._peers.request(member, request)
         if response.status == HTTPStatus.FORBIDDEN:  # A residency rule. Members respond so even without the blob.
             return is_expected

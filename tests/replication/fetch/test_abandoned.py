@@ -13,8 +13,7 @@ import pytest
 from consensus.model.names import Digest, StoreId
 from node.storage.filesystem import FilesystemStore
 from replication.fetch import fetcher as fetcher_module
-from replication.peers.client import BlobStream
-from replication.peers.messages import NO_REASON, TransferReason
+from replication.peers.messages import NO_REASON, RangeResponse, TransferReason
 from tests.support.content import noise
 from tests.support.replication.fetching import PIECE, STORE, GatedSource, follow, running_fetcher, transfers, until_idle
 from tests.support.virtual_time import on_virtual_time_with_threads
@@ -32,7 +31,7 @@ class SlowClosingSource(GatedSource):
     @asynccontextmanager
     async def stream_blob(
         self, store: StoreId, digest: Digest, start: int, stop: int, reason: TransferReason = NO_REASON
-    ) -> AsyncIterator[BlobStream]:
+    ) -> AsyncIterator[RangeResponse]:
         async with super().stream_blob(store, digest, start, stop) as part:
             try:
                 yield part

@@ -20,9 +20,8 @@ from node.storage.filesystem import FilesystemStore
 from replication.fetch import scheduler, transfer
 from replication.fetch.fetcher import Fetcher
 from replication.fetch.sources import BlobRequest, TransferError
-from replication.peers.client import BlobStream
 from replication.peers.directory import PeerUnreachable
-from replication.peers.messages import NO_REASON, TransferReason
+from replication.peers.messages import NO_REASON, RangeResponse, TransferReason
 from tests.support.content import typed_digest
 from tests.support.virtual_time import on_virtual_time_with_threads
 from tests.support.waiting import until
@@ -59,10 +58,10 @@ class FaultySource:
     @asynccontextmanager
     async def stream_blob(
         self, store: StoreId, digest: Digest, start: int, stop: int, reason: TransferReason = NO_REASON
-    ) -> AsyncIterator[BlobStream]:
+    ) -> AsyncIterator[RangeResponse]:
         self.requested.append(store)
         await asyncio.sleep(self.rng.uniform(0, 0.004))
-        yield BlobStream(len(self.content), self._send(store, start, stop))
+        yield RangeResponse(len(self.content), self._send(store, start, stop))
 
     def rtt_seconds(self, store: StoreId) -> float:
         return self.base_rtt_seconds + int(store[0]) / 1000

@@ -18,9 +18,8 @@ from node.storage.filesystem import FilesystemStore
 from replication.fetch.scheduler import RangeScheduler
 from replication.fetch.sources import BlobRequest, Priority
 from replication.fetch.transfer import Transfer
-from replication.peers.client import BlobStream
 from replication.peers.link import FIRST_BYTES, MIN_REQUEST_BYTES
-from replication.peers.messages import NO_REASON, TransferReason
+from replication.peers.messages import NO_REASON, RangeResponse, TransferReason
 from replication.pieces import Pieces
 from tests.support.content import MIB, noise, typed_digest
 from tests.support.replication.fetching import (
@@ -42,7 +41,7 @@ class SlowFirstSource(ZeroSource):
     @asynccontextmanager
     async def stream_blob(
         self, store: StoreId, digest: Digest, start: int, stop: int, reason: TransferReason = NO_REASON
-    ) -> AsyncIterator[BlobStream]:
+    ) -> AsyncIterator[RangeResponse]:
         await asyncio.sleep(0.8 if store == EU else 0)
         async with super().stream_blob(store, digest, start, stop) as stream:
             yield stream

@@ -21,8 +21,7 @@ from replication.fetch.outcomes import TransferRecord
 from replication.fetch.passthrough import PassthroughManager
 from replication.fetch.ratelimit import PASSTHROUGH_CONSUMER, BandwidthLimiter
 from replication.fetch.sources import BlobRequest, SourcesUnreachable, TooManyTransfers
-from replication.peers.client import BlobStream
-from replication.peers.messages import NO_REASON, TransferReason
+from replication.peers.messages import NO_REASON, RangeResponse, TransferReason
 from tests.support.content import typed_digest
 from tests.support.virtual_time import on_virtual_time
 
@@ -55,12 +54,12 @@ class SlowSource:
     @asynccontextmanager
     async def stream_blob(
         self, store: StoreId, digest: Digest, start: int, stop: int, reason: TransferReason = NO_REASON
-    ) -> AsyncIterator[BlobStream]:
+    ) -> AsyncIterator[RangeResponse]:
         self.requested.append(store)
         try:
             if store in self.without_headers:
                 await asyncio.Event().wait()
-            yield BlobStream(len(CONTENT), self._send(store, start, stop))
+            yield RangeResponse(len(CONTENT), self._send(store, start, stop))
         finally:
             self.released.append(store)
 

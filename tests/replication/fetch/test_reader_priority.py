@@ -17,8 +17,7 @@ from node.storage.filesystem import FilesystemStore
 from replication.fetch.fetcher import Fetcher
 from replication.fetch.scheduler import RangeScheduler
 from replication.fetch.sources import BlobRequest
-from replication.peers.client import BlobStream
-from replication.peers.messages import NO_REASON, TransferReason
+from replication.peers.messages import NO_REASON, RangeResponse, TransferReason
 from replication.pieces import Pieces
 from tests.support.content import MIB, typed_digest
 from tests.support.waiting import until
@@ -41,9 +40,9 @@ class HangingSource:
     @asynccontextmanager
     async def stream_blob(
         self, store: StoreId, digest: Digest, start: int, stop: int, reason: TransferReason = NO_REASON
-    ) -> AsyncIterator[BlobStream]:
+    ) -> AsyncIterator[RangeResponse]:
         self.offsets_mib.append(start // MIB)
-        yield BlobStream(len(CONTENT), _hang())
+        yield RangeResponse(len(CONTENT), _hang())
 
     def rtt_seconds(self, store: StoreId) -> float:
         return 0.1

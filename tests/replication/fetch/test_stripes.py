@@ -17,9 +17,8 @@ from replication.fetch import stripes
 from replication.fetch.fetcher import Fetcher
 from replication.fetch.ratelimit import BandwidthConsumer, BandwidthLimiter
 from replication.fetch.sources import BlobRequest, Priority
-from replication.peers.client import BlobStream
 from replication.peers.directory import PeerError
-from replication.peers.messages import NO_REASON, TransferReason
+from replication.peers.messages import NO_REASON, RangeResponse, TransferReason
 from tests.support.content import MIB, noise, single_chunk
 from tests.support.replication.fetching import OTHER, STORE, GatedSource, bandwidth_limiter, follow, until_idle
 from tests.support.waiting import until
@@ -41,7 +40,7 @@ class DistantSource(GatedSource):
     @asynccontextmanager
     async def stream_blob(
         self, store: StoreId, digest: Digest, start: int, stop: int, reason: TransferReason = NO_REASON
-    ) -> AsyncIterator[BlobStream]:
+    ) -> AsyncIterator[RangeResponse]:
         self.ranges.append(range(start, stop))
         self.in_flight += 1
         try:
@@ -49,7 +48,7 @@ class DistantSource(GatedSource):
                 await asyncio.sleep(0.01 if start == 0 else 0)  # The first stripe arrives last.
                 if offset := next((offset for offset in self.faults if start <= offset < stop), None):
                     content = self.faults.pop(offset)(self.contents[digest][start:stop])
-                    yield replace(stream, chunks=single_chunk(content))
+                    yield stream._replace(chunks=single_chunk(content))
                 else:
                     yield stream
         finally:
@@ -179,7 +178,7 @@ async def test_bad_stripe_is_replaced_from_another_source(
 async def test_leaving_the_block_cancels_all_stripes() -> None:
     source = DistantSource()
     blob = source.add(noise(100_000, "cancelled"))
-    async with stripes.StripedRange(blob, 0, 100_000, 10_000).open(source, STORE):
+    async with stripes.stream_stripes(source, STORE, blob, range(100_000), 10_000):
         await until(lambda: source.in_flight == 10)
     assert source.in_flight == 0
 
@@ -188,7 +187,7 @@ async def test_source_with_another_size_yields_nothing() -> None:
     source = DistantSource()
     source.open.set()
     blob = replace(source.add(noise(100_000, "resized")), size_bytes=90_000)
-    async with stripes.StripedRange(blob, 0, 90_000, 10_000).open(source, STORE) as stream:
+    async with stripes.stream_stripes(source, STORE, blob, range(90_000), 10_000) as stream:
         with pytest.raises(PeerError, match="size of 100000 bytes"):
             await anext(stream.chunks)
 

@@ -16,8 +16,7 @@ from consensus.system import clock
 from node.storage.filesystem import FilesystemStore
 from replication.fetch import fetcher as fetcher_module
 from replication.fetch.sources import BlobRequest
-from replication.peers.client import BlobStream
-from replication.peers.messages import NO_REASON, TransferReason
+from replication.peers.messages import NO_REASON, RangeResponse, TransferReason
 from tests.support.replication.fetching import OTHER, STORE, GatedSource, follow, running_fetcher, transfers, until_idle
 from tests.support.virtual_time import on_virtual_time_with_threads
 from tests.support.waiting import until
@@ -134,7 +133,7 @@ class SlowOtherSource(GatedSource):
     @asynccontextmanager
     async def stream_blob(
         self, store: StoreId, digest: Digest, start: int, stop: int, reason: TransferReason = NO_REASON
-    ) -> AsyncIterator[BlobStream]:
+    ) -> AsyncIterator[RangeResponse]:
         if store == OTHER and self.slow:
             self.requests.append((store, digest))
             await asyncio.Event().wait()

@@ -20,10 +20,9 @@ from replication.fetch.ratelimit import BandwidthLimiter
 from replication.fetch.sources import BlobRequest, Priority
 from replication.fetch.transfer import Transfer
 from replication.fetch.work_source import WorkSource
-from replication.peers.client import BlobStream
 from replication.peers.directory import PeerBlobNotFound, PeerUnreachable
 from replication.peers.link import LinkLimit
-from replication.peers.messages import NO_REASON, TransferReason
+from replication.peers.messages import NO_REASON, RangeResponse, TransferReason
 from tests.support.content import MIB, single_chunk, typed_digest
 from tests.support.waiting import until
 
@@ -62,7 +61,7 @@ class GatedSource:
     @asynccontextmanager
     async def stream_blob(
         self, store: StoreId, digest: Digest, start: int, stop: int, reason: TransferReason = NO_REASON
-    ) -> AsyncIterator[BlobStream]:
+    ) -> AsyncIterator[RangeResponse]:
         self.requests.append((store, digest))
         await self.open.wait()
         if digest in self.silent:
@@ -73,7 +72,7 @@ class GatedSource:
             raise PeerBlobNotFound(store)
         content = self.contents[digest]
         sent = content[: self.corrupt_from].ljust(len(content), b"\0") if store in self.corrupt else content
-        yield BlobStream(len(content), _send(sent[start:stop], self.stalls_after.get(store)))
+        yield RangeResponse(len(content), _send(sent[start:stop], self.stalls_after.get(store)))
 
     def rtt_seconds(self, store: StoreId) -> float:
         return int(store[:1]) / 100
@@ -94,9 +93,9 @@ class ZeroSource:
     @asynccontextmanager
     async def stream_blob(
         self, store: StoreId, digest: Digest, start: int, stop: int, reason: TransferReason = NO_REASON
-    ) -> AsyncIterator[BlobStream]:
+    ) -> AsyncIterator[RangeResponse]:
         self.requests.append(stop - start)
-        yield BlobStream(8 * MIB, single_chunk(bytes(stop - start)))
+        yield RangeResponse(8 * MIB, single_chunk(bytes(stop - start)))
 
     def rtt_seconds(self, store: StoreId) -> float:
         return 0.1

@@ -104,7 +104,9 @@ class ReplicationStatus:
         if recorded is None:
             raise NotFound(f"blob {digest} not found: it was never pushed, or this node has not applied the push yet")
 
-        repositories, manifests = await self._this_member.references(digest, MAX_LISTED)
+        repositories, manifests = await self._this_member.read_local(
+            lambda txn: (txn.repositories_with(digest, MAX_LISTED), txn.manifests_referencing(digest, MAX_LISTED))
+        )
         blob = _blob_details(digest, recorded)
         return BlobStatus(
             digest=str(digest),

@@ -50,7 +50,7 @@ class Pair:
             raise PeerError("connection refused")
         assert request.body
         call: PeerCall[Any, Any, Any] = next(call for call in PEER_CALLS if call.path == request.target)
-        body = msgspec.json.decode(b"".join([chunk async for chunk in request.body]), type=call.request_type)
+        body = msgspec.json.decode(request.body, type=call.request_type)
         reply = msgspec.json.encode(await call.handler(ClusterClient(self._remote, (), None), body))
         assert len(reply) <= MAX_RESPONSE_BYTES
         return PeerResponse(200, [], reply)

@@ -278,7 +278,7 @@ class OtherMember:
 
     async def request(self, member: str, request: PeerRequest) -> PeerResponse:
         assert request.body
-        query = msgspec.json.decode(b"".join([chunk async for chunk in request.body]), type=chain.ChainQuery)
+        query = msgspec.json.decode(request.body, type=chain.ChainQuery)
         if self.steps:
             await self.steps.pop(0)()
         return PeerResponse(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from functools import partial
-from pathlib import Path
 
 from consensus.errors import ConsensusError
 from consensus.model.names import Digest, StoreId
@@ -21,10 +20,9 @@ from replication.stores import BlobStore, StoreFailed
 
 
 def create_delta_context(
-    region: str, state_dir: Path, peers: PeerClient, blobs: BlobStore, limiter: BandwidthLimiter
+    region: str, readers: ReaderPool, peers: PeerClient, blobs: BlobStore, limiter: BandwidthLimiter
 ) -> DeltaContext:
     """Return the context with which the transfers from other regions reuse the blobs in `blobs`."""
-    readers = ReaderPool(state_dir)
 
     async def read_bases(request: BlobRequest) -> list[Digest]:
         try:

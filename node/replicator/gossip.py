@@ -7,12 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import Protocol
 
 from consensus.errors import StateRejected
 from consensus.model.names import Digest, StoreId
@@ -25,14 +24,15 @@ from node.cluster.store_listing import PREFIX_BYTES, Shard, StoreListing
 from node.metadata.background_reads import LocalReader, background_reader, throttle
 from node.metadata.jobs import run_with_restarts
 from node.metadata.watch import MEMBERSHIP, StateWatch
+from node.replicator.locations import BlobLocations
 from node.runtime import threads
 from node.runtime.launch import ProcessSpec
-from node.runtime.service import background
 from node.storage.base import NodeStore
 from node.telemetry import metrics
+from replication.peers.client import PeerClient
 from replication.peers.directory import PeerDirectory, PeerError, PeerProtocolError, PeerUnreachable
-from replication.peers.inventory import INVENTORY_PATH, LONG_POLL_SECONDS, CacheIndex, EmptyCacheIndex, InventoryPage
-from replication.peers.messages import PeerRequest, PeerResponse
+from replication.peers.inventory import INVENTORY_PATH, LONG_POLL_SECONDS, CacheIndex, InventoryPage
+from replication.peers.messages import PeerRequest
 from replication.stores import StoreError
 
 POLL_SECONDS = 1.0  # The shortest time between the starts of two requests to a member, unless more pages follow.
@@ -47,133 +47,65 @@ SHARDS_PER_STEP = 8
 log = logging.getLogger(__name__)
 
 
-class GossipPeers(Protocol):
-    """The operations of the peer client that gossip uses."""
-
-    @property
-    def directory(self) -> PeerDirectory:
-        """The mapping between members and stores."""
-
-    async def request(self, member: str, request: PeerRequest) -> PeerResponse:
-        """Send a request to a member and return the response.
-
-        Raises:
-            PeerError: the request failed.
-        """
-
-
-@asynccontextmanager
 async def run_gossip(
     spec: ProcessSpec,
     blobs: NodeStore,
-    peers: GossipPeers,
-    on_failure: Callable[[], None],
+    peers: PeerClient,
+    locations: BlobLocations,
     *,
     listing: StoreListing,
     watch: StateWatch,
-) -> AsyncIterator[InventoryGossip]:
-    """Run inventory gossip in the background for the duration of the block.
+) -> None:
+    """Open the inventory for `locations`, and then scan the local store and poll the other members until cancelled."""
+    tasks: dict[str, asyncio.Task[None]] = {}
 
-    `on_failure` is called if the background task fails.
-    """
-    gossip = InventoryGossip(spec, blobs, peers)
-    async with background(gossip.run(listing, watch), on_failure):
-        yield gossip
+    async def follow_membership() -> None:
+        async for _ in watch.subscribe(MEMBERSHIP):
+            members = set(peers.directory.members)
+            for name in tasks.keys() - members:
+                tasks.pop(name).cancel()
+            for name in sorted(members - tasks.keys()):
+                tasks[name] = group.create_task(index.poll_member(name, peers))
 
-
-class InventoryGossip:
-    """Runs inventory gossip, and acts as a CacheIndex that is empty until the inventory database is open."""
-
-    def __init__(self, spec: ProcessSpec, blobs: NodeStore, peers: GossipPeers) -> None:
-        self._spec = spec
-        self._blobs = blobs
-        self._peers = peers
-        self._index: CacheIndex = EmptyCacheIndex()
-
-    def locations(self, digest: Digest) -> Sequence[StoreId]:
-        """Return the stores of other nodes that advertise the blob."""
-        return self._index.locations(digest)
-
-    def record_stored(self, digest: Digest) -> None:
-        """Advertise a newly cached blob. If the inventory is not open yet, a later scan finds the blob."""
-        self._index.record_stored(digest)
-
-    def report_missing(self, store: StoreId, digest: Digest) -> None:
-        """Record that the store does not have the blob, although it was advertised."""
-        self._index.report_missing(store, digest)
-
-    async def until_changed(self, sequence: int) -> None:
-        """Wait until this node's inventory has a change after `sequence`. Return at once if it is not open."""
-        if isinstance(self._index, InventoryIndex):
-            await self._index.until_changed(sequence)
-
-    async def run(self, listing: StoreListing, watch: StateWatch) -> None:
-        """Open the inventory, and then scan the local store and poll the other members until cancelled."""
-        config = self._spec.config
-        with ThreadPoolExecutor(1, thread_name_prefix="inventory") as worker:
-            index = await self._open_with_retry(inventory_file(config, self._spec.incarnation), worker)
-            self._index = index
-            with closing(index), background_reader(config.data / "state") as read_local:
-                await watch.until_state_exists()
-                async with asyncio.TaskGroup() as group:
-                    group.create_task(index.scan_loop(listing, read_local))
-                    await self._poll_members(index, group, watch)
-
-    async def _poll_members(self, index: InventoryIndex, group: asyncio.TaskGroup, watch: StateWatch) -> None:
-        """Keep one polling task running for each other member, until cancelled."""
-        tasks: dict[str, asyncio.Task[None]] = {}
-
-        async def follow_membership() -> None:
-            async for _ in watch.subscribe(MEMBERSHIP):
-                members = set(self._peers.directory.members)
-                for name in tasks.keys() - members:
-                    tasks.pop(name).cancel()
-                for name in sorted(members - tasks.keys()):
-                    tasks[name] = group.create_task(index.poll_member(name, self._peers))
-
-        await run_with_restarts("gossip", follow_membership)  # A failed read of the state must not stop the replicator.
-
-    async def _open_with_retry(self, file: Path, worker: ThreadPoolExecutor) -> InventoryIndex:
-        """Open the inventory database, retrying with backoff. Only the first failure is logged."""
-        backoff = Backoff(POLL_SECONDS, MAX_BACKOFF_SECONDS)
-        open_index = partial(InventoryIndex.open, file, self._blobs, worker)
-        while True:
-            try:
-                return await threads.acquire(self._blobs.writers, open_index, InventoryIndex.close)
-            except (sqlite.Error, OSError) as error:
-                if not backoff.failures:
-                    log.warning("inventory_failed", extra={"reason": str(error)})
-            await asyncio.sleep(backoff.next_delay())
+    with ThreadPoolExecutor(1, thread_name_prefix="inventory") as worker:
+        index = await _open_with_retry(inventory_file(spec.config, spec.incarnation), blobs, worker)
+        locations.advertised = index
+        with closing(index), background_reader(spec.config.data / "state") as read_local:
+            await watch.until_state_exists()
+            async with asyncio.TaskGroup() as group:
+                group.create_task(index.scan_loop(listing, read_local))
+                await run_with_restarts("gossip", follow_membership)  # A failed read must not stop the replicator.
 
 
-class InventoryIndex:
+async def _open_with_retry(file: Path, blobs: NodeStore, worker: ThreadPoolExecutor) -> InventoryIndex:
+    """Open the inventory database, retrying with backoff. Only the first failure is logged."""
+    backoff = Backoff(POLL_SECONDS, MAX_BACKOFF_SECONDS)
+    while True:
+        try:
+            return await threads.acquire(
+                blobs.writers, partial(InventoryIndex, file, blobs, worker), InventoryIndex.close
+            )
+        except (sqlite.Error, OSError) as error:
+            if not backoff.failures:
+                log.warning("inventory_failed", extra={"reason": str(error)})
+        await asyncio.sleep(backoff.next_delay())
+
+
+class InventoryIndex(CacheIndex):
     """A CacheIndex backed by the inventory database. A single thread performs all writes, in order."""
 
-    def __init__(
-        self, inventory: Inventory, reader: InventoryReader, blobs: NodeStore, worker: ThreadPoolExecutor
-    ) -> None:
-        self._inventory = inventory
-        self._reader = reader
+    def __init__(self, file: Path, blobs: NodeStore, worker: ThreadPoolExecutor) -> None:
+        """Open the inventory in `file`. This blocks, and raises sqlite.Error and OSError. `worker` has one thread."""
+        self._inventory = Inventory.open(file, blobs.store_id)
+        try:
+            self._reader = InventoryReader(file)
+        except BaseException:
+            self._inventory.close()
+            raise
         self._blobs = blobs
         self._worker = worker
         self._reconciled: dict[bytes, Shard] = {}  # By prefix: the shards with which the inventory agrees.
-        self._changed = (
-            asyncio.Event()
-        )  # Set and replaced after each write that may have changed this node's inventory.
-
-    @classmethod
-    def open(cls, file: Path, blobs: NodeStore, worker: ThreadPoolExecutor) -> InventoryIndex:
-        """Open the inventory in `file`. This blocks. `worker` must have exactly one thread.
-
-        Raises:
-            sqlite.Error, OSError: the database could not be opened.
-        """
-        inventory = Inventory.open(file, blobs.store_id)
-        try:
-            return cls(inventory, InventoryReader(file), blobs, worker)
-        except BaseException:
-            inventory.close()
-            raise
+        self._changed = asyncio.Event()  # Set and replaced after each write that may have changed the own inventory.
 
     def close(self) -> None:
         """Wait for the pending writes, and close the database."""
@@ -209,7 +141,7 @@ class InventoryIndex:
         """Queue a write that removes the blob from the store's advertised inventory."""
         self._write(partial(self._inventory.remove_stale, store, digest))
 
-    async def poll_member(self, member: str, peers: GossipPeers) -> None:
+    async def poll_member(self, member: str, peers: PeerClient) -> None:
         """Poll the member's inventory until cancelled."""
         backoff = Backoff(2 * POLL_SECONDS, MAX_BACKOFF_SECONDS)
         gauge = metrics.PEER_CACHED_BLOBS.labels(member)
@@ -248,7 +180,7 @@ class InventoryIndex:
                 scan_seconds = clock.monotonic() - started_at
                 await asyncio.sleep(max(SCAN_INTERVAL_SECONDS, pace.INVENTORY_SCAN.pause_after(scan_seconds)))
 
-    async def _fetch_changes(self, member: str, peers: GossipPeers) -> InventoryPage | None:
+    async def _fetch_changes(self, member: str, peers: PeerClient) -> InventoryPage | None:
         """Apply and return the next page of a member's inventory, or return None if nothing has changed."""
         if not self._blobs.stores_locally and await peers.directory.store_of(member) == self._blobs.store_id:
             return None  # The member shares this node's bucket, so it would advertise the same blobs.

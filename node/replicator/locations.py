@@ -2,66 +2,46 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from consensus.errors import ConsensusError
 from consensus.model.names import Digest, StoreId
 from consensus.state.read.gc_queries import unlinked_and_unknown_blobs
-from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import sqlite
+from node.metadata.background_reads import ReaderPool
 from node.storage.purge_markers import was_purged
 from replication.peers.inventory import CacheIndex
 from replication.placement.scan import is_denied
 from replication.stores import BlobDenied, StoreFailed
 
 
-class BlobLocations:
-    """Runs short queries on the metadata in a directory. It must be used from a single event loop."""
+class BlobLocations(CacheIndex):
+    """The recorded locations of blobs, and the `advertised` ones once gossip has opened the inventory."""
 
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
-        self._reader: StateReader | None = None
-
-    def read_blocking[T](self, function: Callable[[ReadTxn], T]) -> T:
-        """Run `function` in one read transaction and return its result.
-
-        Raises:
-            ConsensusError, sqlite.Error: the metadata could not be read.
-        """
-        if self._reader is None:  # Opened lazily, because the metadata server may create the database later.
-            self._reader = StateReader(self._directory)
-        return self._reader.read_blocking(function)
-
-    def close(self) -> None:
-        """Close the database. This is idempotent."""
-        if self._reader:
-            self._reader.close()
-
-
-class CombinedCacheIndex:
-    """A CacheIndex that returns both the recorded and the advertised locations of a blob.
-
-    Gossip covers only the locations that the metadata does not record. `local_store` is this node's store.
-    """
-
-    def __init__(self, local_store: StoreId, metadata: BlobLocations, cache_index: CacheIndex) -> None:
+    def __init__(self, local_store: StoreId, metadata: ReaderPool) -> None:
+        self.advertised = CacheIndex()
         self._local_store = local_store
         self._metadata = metadata
-        self._cache_index = cache_index
-        self.record_stored = cache_index.record_stored
-        self.report_missing = cache_index.report_missing
 
     def locations(self, digest: Digest) -> Sequence[StoreId]:
         """Return the other stores that have the blob, with the recorded ones first."""
         recorded: list[StoreId] = []
         with suppress(ConsensusError, sqlite.Error):
             recorded = self._metadata.read_blocking(lambda txn: txn.blob_locations(digest))
-        return [store for store in (*recorded, *self._cache_index.locations(digest)) if store != self._local_store]
+        return [store for store in (*recorded, *self.advertised.locations(digest)) if store != self._local_store]
+
+    def record_stored(self, digest: Digest) -> None:
+        """Advertise a newly cached blob. If the inventory is not open yet, a later scan finds the blob."""
+        self.advertised.record_stored(digest)
+
+    def report_missing(self, store: StoreId, digest: Digest) -> None:
+        """Remove a wrong advertisement."""
+        self.advertised.report_missing(store, digest)
 
 
-def may_be_needed(metadata: BlobLocations, data_dir: Path, digest: Digest) -> bool:
+def may_be_needed(metadata: ReaderPool, data_dir: Path, digest: Digest) -> bool:
     """Return False if a blob has left all repositories, or is unknown and has been purged from this node.
 
     Any other unknown blob can be a durable push that is in progress.
@@ -73,7 +53,7 @@ def may_be_needed(metadata: BlobLocations, data_dir: Path, digest: Digest) -> bo
     return not was_purged(data_dir, digest)
 
 
-def check_residency(region: str, metadata: BlobLocations, digest: Digest) -> None:
+def check_residency(region: str, metadata: ReaderPool, digest: Digest) -> None:
     """Check that the current metadata allows the blob in the region.
 
     This applies to every download, whatever started it. A residency rule can be added while a blob is in flight, and

@@ -14,10 +14,9 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import NamedTuple
 
 from consensus.errors import ConsensusError, LogUnavailable
@@ -26,12 +25,13 @@ from consensus.model.policy import POLICY_KINDS, REPLICATION_KIND, ReplicationPo
 from consensus.model.projects import NO_PROJECT
 from consensus.state.read.cluster import MEMBERSHIP_KIND
 from consensus.state.read.resources import changed_projects
-from consensus.state.read.view import ReadTxn, StateReader
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock, sqlite
 from consensus.system.timeouts import wait_for_event
 from node import pace
 from node.cluster.roles import placement_policy
-from node.metadata.background_reads import LocalReader, background_reader
+from node.config.schema import Config
+from node.metadata.background_reads import LocalReader, ReaderPool, background_reader
 from node.metadata.consistency import CatchUpStatus
 from node.metadata.jobs import run_with_restarts
 from node.metadata.watch import FALLBACK_SECONDS, MEMBERSHIP, StateWatch
@@ -73,24 +73,20 @@ class _ScanResult(NamedTuple):
 class PlacementController:
     """The WorkSource for the replication policy. It also applies the policy's bandwidth limits to `limiter`.
 
-    `blobs` is the local store in `region`, and `state_dir` contains the node's metadata. The blobs that `prefetcher`
-    plans are fetched too. `get_status` reports whether the metadata is caught up, and may raise LogUnavailable.
+    The blobs that `prefetcher` plans are fetched too. `get_status` may raise LogUnavailable.
     """
 
     def __init__(
         self,
-        region: str,
-        state_dir: Path,
+        config: Config,
         blobs: NodeStore,
         limiter: BandwidthLimiter,
         prefetcher: Prefetcher,
-        *,
-        member: str,
         get_status: Callable[[], Awaitable[CatchUpStatus]],
     ) -> None:
-        self._member = member
-        self._region = region
-        self._state_dir = state_dir
+        self._member = config.node.name
+        self._region = region = config.node.region
+        self._state_dir = state_dir = config.data / "state"
         self._blobs = blobs
         self._limiter = limiter
         self._prefetcher = prefetcher
@@ -147,8 +143,8 @@ class PlacementController:
     async def load_limits(self) -> None:
         """Apply the bandwidth limits, if the metadata exists yet. Call this before any fetch starts."""
         with suppress(ConsensusError, sqlite.Error, OSError):
-            policy = await asyncio.to_thread(_read_policy, self._state_dir)
-            self._limiter.configure(policy.limits, clock.cluster_ms())
+            active = await asyncio.to_thread(ReaderPool(self._state_dir).read_blocking, ReadTxn.policy)
+            self._limiter.configure(active.policy.limits, clock.cluster_ms())
 
     async def run(self, on_work: Callable[[], None], watch: StateWatch) -> None:
         """Plan fetches until cancelled. `on_work` is called when there are blobs to fetch."""
@@ -352,8 +348,3 @@ class PlacementController:
                 )
                 requests[fetch.digest] = replace(request, needed_ms=fetch.needed_ms or txn.policy().set_ms)
         return requests
-
-
-def _read_policy(state_dir: Path) -> ReplicationPolicy:
-    with closing(StateReader(state_dir)) as reader:
-        return reader.read_blocking(lambda txn: txn.policy().policy)

@@ -16,21 +16,19 @@ import os
 import signal
 import sys
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from functools import partial
 from pathlib import Path
 
 import msgspec
 
-from consensus.model.names import Digest, StoreId
 from consensus.system import clock
 from node import network
 from node.cluster.membership import open_member_view
 from node.cluster.peer_client import create_peer_client
 from node.cluster.store_listing import StoreListing
 from node.cluster.store_owner import StoreGuard
-from node.config.schema import Config
-from node.metadata.background_reads import background_reader
+from node.metadata.background_reads import ReaderPool, background_reader
 from node.metadata.jobs import run_with_restarts
 from node.metadata.rpc import MetadataClient
 from node.metadata.watch import StateWatch
@@ -38,14 +36,15 @@ from node.replicator.delta import create_delta_context
 from node.replicator.eviction import CacheEvictor
 from node.replicator.gossip import run_gossip
 from node.replicator.incoming import IncomingRecorder
-from node.replicator.locations import BlobLocations, CombinedCacheIndex, check_residency, may_be_needed
+from node.replicator.locations import BlobLocations, check_residency, may_be_needed
 from node.replicator.placement import PlacementController
 from node.replicator.prefetch import Prefetcher
 from node.replicator.repair import Repairer
-from node.replicator.rpc import BlobRead, serve_replicator
+from node.replicator.rpc import BlobRead, ReplicatorService
 from node.runtime import event_loop, malloc
 from node.runtime.disk_space import SpaceLimit
 from node.runtime.identity import IdentityError, NodeIdentity
+from node.runtime.ipc_calls import serve_calls
 from node.runtime.launch import NICENESS, ProcessSpec
 from node.runtime.service import background, unless_stopped
 from node.storage.base import NodeStore
@@ -58,11 +57,9 @@ from node.telemetry.heartbeat import start_heartbeat
 from node.telemetry.logs import configure_logging
 from node.telemetry.tracing import export_spans
 from replication.copies.follower import UploadFollower
-from replication.fetch.delta import DeltaContext
 from replication.fetch.fetcher import Fetcher
 from replication.fetch.outcomes import TransferRecord
 from replication.fetch.ratelimit import BandwidthLimiter
-from replication.fetch.work_source import ChainedWorkSource, WorkSource
 from replication.peers.client import PeerClient
 from replication.reports import MemberReport, ReplicatorReport
 from replication.stores import DownloadStore, StoreError
@@ -91,73 +88,71 @@ async def run_replicator(
     async with AsyncExitStack() as stack:
         peers = create_peer_client(config, open_member_view(config, stack))
         stack.push_async_callback(peers.close)
-        locations = stack.enter_context(closing(BlobLocations(state_dir)))
-        uploads, downloads = await asyncio.to_thread(_open_staging, spec, blobs, locations)
+        readers = ReaderPool(state_dir)
+        stack.callback(readers.close_idle)
+        uploads, downloads = await asyncio.to_thread(_open_staging, spec, blobs, readers)
         metadata = MetadataClient(spec.metadata_socket)
         stack.push_async_callback(metadata.close)
         watch = await stack.enter_async_context(aclosing(StateWatch(metadata, state_dir)))
         listing = StoreListing(blobs)
+        locations = BlobLocations(blobs.store_id, readers)
+        gossip = run_gossip(spec, blobs, peers, locations, listing=listing, watch=watch)
+        await stack.enter_async_context(background(gossip, on_failure))
 
-        gossip = await stack.enter_async_context(
-            run_gossip(spec, blobs, peers, on_failure, listing=listing, watch=watch)
-        )
-        cache_index = CombinedCacheIndex(blobs.store_id, locations, gossip)
         limiter = BandwidthLimiter(region, peers.region_of, peers.link_of)
         prefetcher = await asyncio.to_thread(Prefetcher, region, config.data / "pull-model", blobs)
         stack.push_async_callback(prefetcher.save)
-        placement = PlacementController(
-            region, state_dir, blobs, limiter, prefetcher, member=config.node.name, get_status=metadata.status
-        )
-        listing.on_renewed = placement.advance_rescan
-        await placement.load_limits()
-        repairer = Repairer(region, blobs, listing, cache_index)
-        evictor = _create_evictor(config, blobs, peers, metadata, placement, listing=listing)
+        rules = PlacementController(config, blobs, limiter, prefetcher, metadata.status)
+        listing.on_renewed = rules.advance_rescan
+        await rules.load_limits()
+        repairer = Repairer(region, blobs, listing, locations)
+        evictor = None
+        if isinstance(blobs, FilesystemStore):
+            evictor = CacheEvictor(
+                region,
+                listing,
+                blobs,
+                peers,
+                config,
+                get_status=metadata.status,
+                on_required_evicted=rules.request_rescan,
+            )
+        incoming = IncomingRecorder(config.data, region, peers.region_of)
+        stack.push_async_callback(incoming.close)
 
-        incoming = await stack.enter_async_context(_record_incoming(config, peers, on_failure))
-        is_wanted = partial(may_be_needed, locations, spec.config.data)
-        delta = create_delta_context(region, state_dir, peers, blobs, limiter)
-        work_sources = (placement, repairer)
-        fetcher = _create_fetcher(
+        fetcher = Fetcher(
             peers,
             blobs,
             downloads,
-            cache_index,
-            limiter,
-            work_sources=work_sources,
-            is_wanted=is_wanted,
-            delta=delta,
-            incoming=incoming,
+            observe=partial(_observe, incoming),
+            cache_index=locations,
+            work_sources=(rules, repairer),
+            limiter=limiter,
+            max_stripes=peers.max_stripes,
+            batch_source=peers,
+            is_wanted=partial(may_be_needed, readers, config.data),
+            delta=create_delta_context(region, readers, peers, blobs, limiter),
         )
         await stack.enter_async_context(fetcher)
         follower = UploadFollower(peers, limiter, uploads, blobs, fetcher.delay_until)
         stack.push_async_callback(follower.close)
-        planning = placement.run(fetcher.start_background, watch)
+
+        planning = rules.run(fetcher.start_background, watch)
         repairs = _repair_and_evict(state_dir, watch, fetcher, repairer, evictor)
-        for work in (peers.keep_warm(), _maintenance_loop(fetcher, downloads, follower), planning, repairs):
+        cleaning = _maintenance_loop(fetcher, downloads, follower)
+        for work in (peers.keep_warm(), incoming.run(), cleaning, planning, repairs):
             await stack.enter_async_context(background(work, on_failure))
-        server = serve_replicator(
+
+        service = ReplicatorService(
             fetcher,
-            spec.replicator_socket,
-            directory=peers.directory,
-            extend_report=partial(_extend_report, peers, placement, repairer),
-            read_tracker=_ReadTracker(prefetcher, evictor, incoming),
-            follower=follower,
-            until_inventory_changed=gossip.until_changed,
+            follower,
+            partial(_build_report, fetcher, peers, rules, repairer),
+            partial(_record_reads, prefetcher, evictor, incoming),
+            prefetcher.pull_stats,
+            lambda sequence: locations.advertised.until_changed(sequence),  # noqa: PLW0108  The index is replaced.
         )
-        await stack.enter_async_context(server)
+        await stack.enter_async_context(serve_calls(service, spec.replicator_socket))
         yield fetcher
-
-
-@asynccontextmanager
-async def _record_incoming(
-    config: Config, peers: PeerClient, on_failure: Callable[[], None]
-) -> AsyncIterator[IncomingRecorder]:
-    recorder = IncomingRecorder(config.data, config.node.region, peers.region_of)
-    try:
-        async with background(recorder.run(), on_failure):
-            yield recorder
-    finally:
-        await recorder.close()
 
 
 async def _repair_and_evict(
@@ -173,7 +168,7 @@ async def _repair_and_evict(
 
 
 def _open_staging(
-    spec: ProcessSpec, blobs: NodeStore, locations: BlobLocations
+    spec: ProcessSpec, blobs: NodeStore, readers: ReaderPool
 ) -> tuple[FilesystemUploads, FilesystemDownloads]:
     """Open the directories for followed uploads and for partial downloads. Blocks."""
     config = spec.config
@@ -185,98 +180,42 @@ def _open_staging(
         blobs,
         incarnation=spec.incarnation,
         uploads=followed_dir,
-        check_allowed=partial(check_residency, config.node.region, locations),
+        check_allowed=partial(check_residency, config.node.region, readers),
         push_room_bytes=push_room_bytes if blobs.stores_locally else 0,
     )
     return uploads, downloads
 
 
-def _create_fetcher(  # noqa: PLR0913
-    peers: PeerClient,
-    blobs: NodeStore,
-    downloads: DownloadStore,
-    cache_index: CombinedCacheIndex,
-    limiter: BandwidthLimiter,
-    *,
-    work_sources: Sequence[WorkSource],
-    is_wanted: Callable[[Digest], bool],
-    delta: DeltaContext,
-    incoming: IncomingRecorder,
-) -> Fetcher:
-    def observe(record: TransferRecord) -> None:
-        metrics.observe_transfer(record)
-        incoming.record_transfer(record)
-
-    return Fetcher(
-        peers,
-        blobs,
-        downloads,
-        observe=observe,
-        cache_index=cache_index,
-        work_source=ChainedWorkSource(*work_sources),
-        limiter=limiter,
-        max_stripes=peers.max_stripes,
-        batch_source=peers,
-        is_wanted=is_wanted,
-        delta=delta,
-    )
+def _observe(incoming: IncomingRecorder, record: TransferRecord) -> None:
+    metrics.observe_transfer(record)
+    incoming.record_transfer(record)
 
 
-def _create_evictor(
-    config: Config,
-    blobs: NodeStore,
-    peers: PeerClient,
-    metadata: MetadataClient,
-    placement: PlacementController,
-    *,
-    listing: StoreListing,
-) -> CacheEvictor | None:
-    """Return the cache evictor, or None if the blobs are in a bucket."""
-    if not isinstance(blobs, FilesystemStore):
-        return None
-    return CacheEvictor(
-        config.node.region,
-        listing,
-        blobs,
-        peers,
-        config,
-        get_status=metadata.status,
-        on_required_evicted=placement.request_rescan,
-    )
-
-
-def _extend_report(
-    peers: PeerClient, placement: PlacementController, repairer: Repairer, report: ReplicatorReport
+def _build_report(
+    fetcher: Fetcher, peers: PeerClient, rules: PlacementController, repairer: Repairer
 ) -> ReplicatorReport:
-    """Add the round-trip times, the backlog and the repair status to the fetcher's report."""
-    members = tuple(_with_rtt(member, peers) for member in report.members)
-    return msgspec.structs.replace(report, members=members, backlog=placement.report, repair=repairer.report)
+    members = []
+    for identity in peers.directory.last_known.values():
+        seconds = peers.request_seconds(identity.store_id)
+        member = MemberReport(
+            member=identity.member,
+            region=identity.region,
+            store=identity.store_id,
+            round_trip_seconds=seconds if math.isfinite(seconds) else None,
+            network_round_trip_seconds=peers.network_rtt_seconds(identity.member),
+        )
+        members.append(member)
+    return msgspec.structs.replace(fetcher.report(os.getpid(), members), backlog=rules.report, repair=repairer.report)
 
 
-def _with_rtt(member: MemberReport, peers: PeerClient) -> MemberReport:
-    seconds = peers.request_seconds(StoreId(member.store))
-    return msgspec.structs.replace(
-        member,
-        round_trip_seconds=seconds if math.isfinite(seconds) else None,
-        network_round_trip_seconds=peers.network_rtt_seconds(member.member),
-    )
-
-
-class _ReadTracker:
-    """The ReadTracker that passes client reads to the prefetcher, the cache evictor and the record of transfers."""
-
-    def __init__(self, prefetcher: Prefetcher, evictor: CacheEvictor | None, incoming: IncomingRecorder) -> None:
-        self._incoming = incoming
-        self._prefetcher = prefetcher
-        self._evictor = evictor
-        self.pull_stats = prefetcher.pull_stats
-
-    async def record_reads(self, blobs: Sequence[BlobRead]) -> None:
-        """Record recent client reads."""
-        self._incoming.record_reads(digest for _, digest in blobs)
-        self._prefetcher.record_reads(blobs)
-        if self._evictor:
-            await self._evictor.record_reads([digest for _, digest in blobs])
+async def _record_reads(
+    prefetcher: Prefetcher, evictor: CacheEvictor | None, incoming: IncomingRecorder, reads: Sequence[BlobRead]
+) -> None:
+    digests = [digest for _, digest in reads]
+    incoming.record_reads(digests)
+    prefetcher.record_reads(reads)
+    if evictor:
+        await evictor.record_reads(digests)
 
 
 async def _maintenance_loop(fetcher: Fetcher, downloads: DownloadStore, follower: UploadFollower) -> None:

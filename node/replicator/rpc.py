@@ -10,12 +10,11 @@ subscription is silent while it waits, so any message on the connection shows th
 from __future__ import annotations
 
 import asyncio
-import os
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import aclosing, asynccontextmanager, suppress
-from dataclasses import astuple, dataclass
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from consensus.errors import InvalidCommand
 from consensus.model.names import Digest, StoreId
@@ -25,17 +24,16 @@ from consensus.system.tasks import first_result
 from node.metadata.rpc import STATUS_TIMEOUT_SECONDS
 from node.replicator.silence import SilenceTimer
 from node.runtime.ipc import IpcClient
-from node.runtime.ipc_calls import CallRequest, StreamRequest, ipc_call, ipc_stream, serve_calls
+from node.runtime.ipc_calls import CallRequest, StreamRequest, ipc_call, ipc_stream
 from replication import stores
 from replication.copies import receiving
 from replication.copies.follower import UploadFollower
 from replication.copies.receiving import CopyProgress
 from replication.fetch import sources
-from replication.fetch.fetcher import Fetcher
+from replication.fetch.fetcher import Fetcher, FetcherStatus
 from replication.fetch.sources import BlobRequest, Priority, ReplicatorUnavailable, TransferError, message_batches
-from replication.peers.directory import PeerDirectory
 from replication.peers.messages import RemoteUpload
-from replication.reports import MemberReport, PullStatsReport, ReplicatorReport
+from replication.reports import PullStatsReport, ReplicatorReport
 
 CONNECT_TIMEOUT_SECONDS = 6.0  # Long enough for a crashed replicator to be restarted.
 SILENCE_SECONDS = 15.0  # After this silence, the subscriptions that the replicator has answered fail too.
@@ -44,8 +42,6 @@ UNRESPONSIVE_SECONDS = 3.5  # After this silence, the replicator is considered h
 _NO_RESPONSE = "the replicator process is not responding; retry shortly"
 MAX_PREFETCH_BLOBS = 256  # Per call.
 
-ExtendReport = Callable[[ReplicatorReport], ReplicatorReport]
-UntilChanged = Callable[[int], Awaitable[None]]  # Waits for a change to the inventory after a sequence number.
 BlobRead = tuple[str, Digest]  # A repository and a blob that was read from it.
 
 _FETCH_ERRORS = (
@@ -81,48 +77,20 @@ class RangeProgress(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class ReplicatorStatus:
-    """The replicator's process ID, followed by the fields of FetcherStatus."""
+class ReplicatorService:
+    """The replicator's side of the calls, for `serve_calls`."""
 
-    pid: int
-    transfers: int
-    subscriptions: int
-    requests_in_flight: int
-    waiting: int
-
-
-class ReadTracker(Protocol):
-    """Records the blobs that clients read, and reports the resulting pull statistics."""
-
-    async def record_reads(self, blobs: Sequence[BlobRead]) -> None:
-        """Record that clients have read these blobs recently."""
-
-    def pull_stats(self, repository: str) -> list[PullStatsReport]:
-        """Return the pull statistics of the repository."""
-
-
-class _Service:
-    def __init__(
-        self,
-        fetcher: Fetcher,
-        directory: PeerDirectory | None,
-        extend_report: ExtendReport,
-        follower: UploadFollower | None,
-        read_tracker: ReadTracker | None,
-        *,
-        until_changed: UntilChanged | None,
-    ) -> None:
-        self._until_changed = until_changed
-        self._fetcher = fetcher
-        self._follower = follower
-        self._directory = directory
-        self._extend_report = extend_report
-        self._read_tracker = read_tracker
+    fetcher: Fetcher
+    follower: UploadFollower
+    build_report: Callable[[], ReplicatorReport]
+    on_reads: Callable[[Sequence[BlobRead]], Awaitable[None]]
+    pull_stats_of: Callable[[str], list[PullStatsReport]]
+    until_changed: Callable[[int], Awaitable[None]]
 
     @ipc_stream(raises=_FETCH_ERRORS)
     async def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[RangeProgress]:
         _check_parts(request)
-        subscription = self._fetcher.subscribe(request, start, stop)
+        subscription = self.fetcher.subscribe(request, start, stop)
         transfer = subscription.transfer
         try:
             if transfer.is_queued:
@@ -139,92 +107,58 @@ class _Service:
 
     @ipc_stream()
     async def acquire_bandwidth(self, store: StoreId, count: int) -> AsyncGenerator[bool]:
-        yield await self._fetcher.acquire_bandwidth(store, count)
+        yield await self.fetcher.limiter.acquire_for_passthrough(store, count)
 
     @ipc_stream()
     async def until_inventory_changed(self, sequence: int) -> AsyncGenerator[bool]:
-        if self._until_changed:
-            await self._until_changed(sequence)
+        await self.until_changed(sequence)
         yield True
 
     @ipc_call()
     async def prefetch(self, requests: list[BlobRequest]) -> bool:
-        for request in requests:
-            _check_parts(request)
-        self._fetcher.prefetch(requests[:MAX_PREFETCH_BLOBS])
+        _check_parts(*requests)
+        self.fetcher.prefetch(requests[:MAX_PREFETCH_BLOBS])
         return True
 
     @ipc_stream()
     async def fetch_copies(self, requests: list[BlobRequest]) -> AsyncGenerator[CopyProgress]:
-        for request in requests:
-            _check_parts(request)
-        async with aclosing(receiving.fetch_copies(self._fetcher, requests)) as updates:
+        _check_parts(*requests)
+        async with aclosing(receiving.fetch_copies(self.fetcher, requests)) as updates:
             async for progress in updates:
                 yield progress
 
     @ipc_stream()
     async def follow_upload(self, upload: RemoteUpload) -> AsyncGenerator[int]:
-        if self._follower and (followed := self._follower.start(upload)):
+        if followed := self.follower.start(upload):
             async for received_bytes in followed.progress():
                 yield received_bytes
 
     @ipc_call()
     async def adopt_upload(self, upload: RemoteUpload, blob: BlobRequest) -> bool:
-        if self._follower:
-            self._follower.finish(upload, blob)
+        self.follower.finish(upload, blob)
         return True
 
     @ipc_call()
     async def locate_followed_upload(self, upload: RemoteUpload) -> str:
-        followed = self._follower.start(upload, Priority.ON_DEMAND) if self._follower else None
+        followed = self.follower.start(upload, Priority.ON_DEMAND)
         return followed.upload_id if followed else ""
 
     @ipc_call()
     async def record_reads(self, reads: list[BlobRead]) -> bool:
-        if self._read_tracker:
-            await self._read_tracker.record_reads(reads)
+        await self.on_reads(reads)
         return True
 
     @ipc_call()
     async def pull_stats(self, repository: str) -> list[PullStatsReport]:
-        return self._read_tracker.pull_stats(repository) if self._read_tracker else []
+        return self.pull_stats_of(repository)
 
     @ipc_call()
-    async def status(self) -> ReplicatorStatus:
-        return ReplicatorStatus(os.getpid(), *astuple(self._fetcher.status))
+    async def status(self) -> FetcherStatus:
+        return self.fetcher.status
 
     @ipc_call()
     async def report(self) -> ReplicatorReport:
-        identities = self._directory.last_known.values() if self._directory else ()
-        members = [
-            MemberReport(member=identity.member, region=identity.region, store=identity.store_id)
-            for identity in identities
-        ]
-        return self._extend_report(self._fetcher.report(os.getpid(), members))
-
-
-@asynccontextmanager
-async def serve_replicator(
-    fetcher: Fetcher,
-    socket: Path,
-    *,
-    directory: PeerDirectory | None = None,
-    extend_report: ExtendReport = lambda report: report,
-    follower: UploadFollower | None = None,
-    read_tracker: ReadTracker | None = None,
-    until_inventory_changed: UntilChanged | None = None,
-) -> AsyncIterator[None]:
-    """Serve the gateways' calls for the duration of the block.
-
-    `directory` provides the other members for the report, and `extend_report` adds the fields that the fetcher does not
-    know. `follower` follows uploads, and `read_tracker` receives the client reads.
-
-    Raises:
-        OSError: the socket could not be bound.
-    """
-    service = _Service(fetcher, directory, extend_report, follower, read_tracker, until_changed=until_inventory_changed)
-    async with serve_calls(service, socket):
-        yield
+        return self.build_report()
 
 
 class ReplicatorClient:
@@ -249,7 +183,7 @@ class ReplicatorClient:
         """
         seconds = CONNECT_TIMEOUT_SECONDS
         try:
-            async with aclosing(self._stream(_Service.subscribe.request(request, start, stop))) as responses:
+            async with aclosing(self._stream(ReplicatorService.subscribe.request(request, start, stop))) as responses:
                 while True:
                     async with self._silence.limit(seconds):
                         progress = await anext(responses)
@@ -263,16 +197,16 @@ class ReplicatorClient:
 
     def fetch_copies(self, requests: list[BlobRequest]) -> AsyncGenerator[CopyProgress]:
         """Run `replication.copies.receiving.fetch_copies`. Raises ReplicatorUnavailable."""
-        return self._stream(_Service.fetch_copies.request(requests))
+        return self._stream(ReplicatorService.fetch_copies.request(requests))
 
     def follow_upload(self, upload: RemoteUpload) -> AsyncGenerator[int]:
         """Follow an upload on another member, and yield the bytes that have arrived. Raises ReplicatorUnavailable."""
-        return self._stream(_Service.follow_upload.request(upload), wait_for_server=False)
+        return self._stream(ReplicatorService.follow_upload.request(upload), wait_for_server=False)
 
     async def prefetch(self, requests: Sequence[BlobRequest]) -> bool:
         """Queue blobs that will probably be requested soon. Return False, without raising, if the call fails."""
         for batch in message_batches(requests[:MAX_PREFETCH_BLOBS]):
-            if not await self._try_send(_Service.prefetch.request(batch)):
+            if not await self._try_send(ReplicatorService.prefetch.request(batch)):
                 return False
         return True
 
@@ -284,14 +218,14 @@ class ReplicatorClient:
         """
         if self.is_unresponsive or clock.monotonic() < self._unlimited_until.get(store, 0.0):
             return
-        acquiring = self._first(_Service.acquire_bandwidth.request(store, count), wait_for_server=False)
+        acquiring = self._first(ReplicatorService.acquire_bandwidth.request(store, count), wait_for_server=False)
         is_limited = await first_result(acquiring, self.until_unresponsive())
         if not is_limited:
             self._unlimited_until[store] = clock.monotonic() + UNLIMITED_CACHE_SECONDS
 
     async def until_inventory_changed(self, sequence: int) -> None:
         """Wait until this node's inventory has a change after `sequence`, or the replicator is not running."""
-        await self._first(_Service.until_inventory_changed.request(sequence), wait_for_server=False)
+        await self._first(ReplicatorService.until_inventory_changed.request(sequence), wait_for_server=False)
 
     async def until_unresponsive(self) -> None:
         """Return once the replicator has sent nothing for UNRESPONSIVE_SECONDS, although it was asked to."""
@@ -304,27 +238,27 @@ class ReplicatorClient:
 
     async def adopt_upload(self, upload: RemoteUpload, blob: BlobRequest) -> None:
         """Stop following an upload, so that a fetch of its blob can continue from its data. This never raises."""
-        await self._try_send(_Service.adopt_upload.request(upload, blob))
+        await self._try_send(ReplicatorService.adopt_upload.request(upload, blob))
 
     async def locate_followed_upload(self, upload: RemoteUpload) -> str:
         """Follow an upload for a client, and return the ID of the local copy, or "" before that exists."""
-        return await self._try_send(_Service.locate_followed_upload.request(upload)) or ""
+        return await self._try_send(ReplicatorService.locate_followed_upload.request(upload)) or ""
 
     async def record_reads(self, blobs: Sequence[BlobRead]) -> bool:
         """Report recent client reads. Return False, without raising, if the call fails."""
-        return await self._try_send(_Service.record_reads.request(list(blobs))) or False
+        return await self._try_send(ReplicatorService.record_reads.request(list(blobs))) or False
 
     async def pull_stats(self, repository: str) -> list[PullStatsReport]:
         """Return the repository's pull statistics, or an empty list after STATUS_TIMEOUT_SECONDS without a response."""
-        return await self._try_send(_Service.pull_stats.request(repository), wait_for_server=True) or []
+        return await self._try_send(ReplicatorService.pull_stats.request(repository), wait_for_server=True) or []
 
-    async def status(self) -> ReplicatorStatus | None:
+    async def status(self) -> FetcherStatus | None:
         """Return the replicator's status, or None if there is no response in STATUS_TIMEOUT_SECONDS."""
-        return await self._try_send(_Service.status.request(), wait_for_server=True)
+        return await self._try_send(ReplicatorService.status.request(), wait_for_server=True)
 
     async def report(self) -> ReplicatorReport | None:
         """Return the replicator's full report, or None if there is no response in STATUS_TIMEOUT_SECONDS."""
-        return await self._try_send(_Service.report.request(), wait_for_server=True)
+        return await self._try_send(ReplicatorService.report.request(), wait_for_server=True)
 
     async def close(self) -> None:
         """Close the connection, which fails the calls in progress."""
@@ -332,7 +266,7 @@ class ReplicatorClient:
         await self._ipc.close()
 
     async def _ping(self) -> None:
-        await self._first(_Service.ping.request())
+        await self._first(ReplicatorService.ping.request())
 
     async def _stream[T](self, request: StreamRequest[T], *, wait_for_server: bool = True) -> AsyncGenerator[T]:
         try:
@@ -364,6 +298,6 @@ class ReplicatorClient:
         return result
 
 
-def _check_parts(request: BlobRequest) -> None:
-    if not valid_part_digests(request.parts, request.size_bytes):
+def _check_parts(*requests: BlobRequest) -> None:
+    if not all(valid_part_digests(request.parts, request.size_bytes) for request in requests):
         raise InvalidCommand("invalid blob request: the part digests do not match the blob's size")

@@ -17,9 +17,9 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass
 from functools import cache, partial
 from typing import NamedTuple, Self
 
@@ -33,7 +33,7 @@ from replication.fetch.delta import DeltaContext
 from replication.fetch.outcomes import TransferObserver
 from replication.fetch.progress import RangeSubscription
 from replication.fetch.queue import BlobQueue, Place
-from replication.fetch.ratelimit import PASSTHROUGH_CONSUMER, UNLIMITED, BandwidthLimiter
+from replication.fetch.ratelimit import BandwidthLimiter
 from replication.fetch.results import ResultRecorder, describe_transfer
 from replication.fetch.scheduler import MAX_REQUESTS
 from replication.fetch.sources import (
@@ -48,12 +48,12 @@ from replication.fetch.sources import (
     TransferAborted,
     TransferError,
 )
-from replication.fetch.stats import FetchStats, MemberReports
+from replication.fetch.stats import FetchStats
 from replication.fetch.transfer import Transfer
-from replication.fetch.work_source import ChainedWorkSource, WorkSource
-from replication.peers.inventory import PROPAGATION_SECONDS, CacheIndex, EmptyCacheIndex
+from replication.fetch.work_source import WorkSource
+from replication.peers.inventory import PROPAGATION_SECONDS, CacheIndex
 from replication.peers.messages import TransferCause
-from replication.reports import ReplicatorReport
+from replication.reports import MemberReport, ReplicatorReport
 from replication.stores import BlobStore, DownloadStore
 
 # Transfers that have readers or are fully received. The overall limit is BACKGROUND_TRANSFERS higher.
@@ -72,14 +72,10 @@ MAX_DEFERRED = 32  # The number of planned transfers that can be suspended and w
 DEFER_SECONDS = 1800.0  # A deferred transfer is next in line after this time, before its partial download expires.
 
 
-@dataclass(frozen=True, slots=True)
-class FetcherStatus:
-    """Counts of the fetcher's current work.
+class FetcherStatus(NamedTuple):
+    """A fetcher's process, blobs, readers and range requests in flight, and the length of its prefetch queue."""
 
-    The fields are the blobs that are being fetched, their readers, the range requests in flight, and the blobs
-    that are queued for prefetching because another blob of their image was requested.
-    """
-
+    pid: int
     transfers: int
     subscriptions: int
     requests_in_flight: int
@@ -108,7 +104,7 @@ class Fetcher:
         *,
         observe: TransferObserver,
         cache_index: CacheIndex | None = None,
-        work_source: WorkSource | None = None,
+        work_sources: Sequence[WorkSource] = (),
         limiter: BandwidthLimiter | None = None,
         max_stripes: Callable[[StoreId], int] = lambda _: 1,
         batch_source: BatchSource | None = None,
@@ -126,17 +122,17 @@ class Fetcher:
         self._source = source
         self._blobs = blobs
         self._downloads = downloads
-        self._has_gossip = cache_index is not None
-        self._cache_index = cache_index or EmptyCacheIndex()
-        self._work_source = work_source or ChainedWorkSource()
-        self._limiter = limiter or BandwidthLimiter()
+        self._gossip_seconds = PROPAGATION_SECONDS if cache_index else 0.0
+        self._cache_index = cache_index or CacheIndex()
+        self._work_sources = work_sources  # The most urgent one is first.
+        self.limiter = limiter or BandwidthLimiter()
         self._max_stripes = max_stripes
         self._is_wanted = is_wanted
         self._delta = delta
         self._batches = BatchFetcher(
             batch_source,
             downloads,
-            self._limiter,
+            self.limiter,
             is_wanted=is_wanted,
             has_readers=lambda: bool(self._readers),
             on_stored=self._record_batched,
@@ -175,13 +171,14 @@ class Fetcher:
         """Counts of the work in progress."""
         transfers = self._transfers.values()
         return FetcherStatus(
+            pid=os.getpid(),
             transfers=len(transfers) + len(self._batches.digests),
             subscriptions=self._readers.total(),
             requests_in_flight=sum(transfer.requests_in_flight for transfer in transfers),
             waiting=len(self._prefetch_queue),
         )
 
-    def report(self, pid: int, members: MemberReports) -> ReplicatorReport:
+    def report(self, pid: int, members: Sequence[MemberReport]) -> ReplicatorReport:
         """Return a report of the active and finished transfers. `members` lists the known peers."""
         waiting = [request.digest for request in self._prefetch_queue]
         return self._stats.report(self._transfers.values(), pid=pid, waiting=waiting, members=members)
@@ -203,7 +200,7 @@ class Fetcher:
         """
         existing = self._transfers.get(request.digest) or self._queued.get(request.digest)
         if existing is None or not existing.was_requested:
-            self._stats.record_miss()
+            self._stats.misses += 1
         try:
             return self._subscribe(request, existing, start, stop)
         except TransferError as error:
@@ -263,7 +260,8 @@ class Fetcher:
         self._finish(transfer.blob_request.digest, TransferAborted("the readers have left"), tried=False)
 
     def _finish(self, digest: Digest, failure: Exception | None, *, tried: bool = True) -> None:
-        self._work_source.on_finished(digest, stored=failure is None, tried=tried)
+        for work_source in self._work_sources:
+            work_source.on_finished(digest, stored=failure is None, tried=tried)
         for listener in self.listeners:
             listener(digest, failure)
 
@@ -275,16 +273,6 @@ class Fetcher:
 
     def _has_transfer(self, digest: Digest) -> bool:
         return digest in self._transfers or digest in self._queued
-
-    async def acquire_bandwidth(self, store: StoreId, count: int) -> bool:
-        """Wait for bandwidth to pass `count` bytes from `store` through to a client without storing them.
-
-        Return whether any bandwidth limit applies.
-        """
-        if self._limiter.max_slice_bytes(PASSTHROUGH_CONSUMER, store) == UNLIMITED:
-            return False
-        await self._limiter.acquire(PASSTHROUGH_CONSUMER, store, count)
-        return True
 
     def prefetch(self, requests: Sequence[BlobRequest]) -> None:
         """Queue blobs that will probably be requested soon. Projects take turns for the MAX_PREFETCH_QUEUE places.
@@ -350,9 +338,11 @@ class Fetcher:
         return Transfer(
             request,
             self._source,
-            self._advertised_sources(request),
+            AdvertisedSources(
+                partial(self._current_sources, request), self._gossip_seconds, self._cache_index.report_missing
+            ),
             self._deliveries,
-            limiter=self._limiter,
+            limiter=self.limiter,
             is_wanted=partial(self._is_wanted, request.digest),
             delta=self._delta,
         )
@@ -365,7 +355,6 @@ class Fetcher:
             lock_holders.append(self._blocking_tasks[request.digest])
 
         self._transfers[request.digest] = transfer
-        self._stats.record_start(request.digest)
         task = asyncio.get_running_loop().create_task(self._run(transfer, lock_holders))
         self._tasks[transfer] = task
         task.add_done_callback(lambda _: self._tasks.pop(transfer))
@@ -374,12 +363,6 @@ class Fetcher:
     def _with_cached_sources(self, request: BlobRequest) -> BlobRequest:
         return request.with_sources(
             store for store in self._cache_index.locations(request.digest) if store != self._blobs.store_id
-        )
-
-    def _advertised_sources(self, request: BlobRequest) -> AdvertisedSources:
-        wait_seconds = PROPAGATION_SECONDS if self._has_gossip else 0.0
-        return AdvertisedSources(
-            partial(self._current_sources, request), wait_seconds, self._cache_index.report_missing
         )
 
     def _current_sources(self, request: BlobRequest) -> Sequence[StoreId]:
@@ -423,8 +406,9 @@ class Fetcher:
         preempted = None
         planned = [transfer for transfer in background if transfer in self._planned]
         if len(planned) >= MAX_BACKGROUND_TRANSFERS:
-            preempted = _next_to_preempt(planned)
-            if preempted is None:
+            idle = [transfer for transfer in planned if transfer.idle]
+            preempted = min(idle, key=lambda transfer: transfer.started_at, default=None)
+            if preempted is None or clock.monotonic() - preempted.started_at < TIME_SLICE_SECONDS:
                 return False
 
         may_batch = not self._batches.failed
@@ -464,8 +448,9 @@ class Fetcher:
             return None
         if self._deferred and self._deferred[0].resume_at <= clock.monotonic():
             return self._deferred.popleft().request
-        if request := self._work_source.next():
-            return request
+        for work_source in self._work_sources:
+            if request := work_source.next():
+                return request
         if self._copy_queue:
             oldest = next(iter(self._copy_queue))
             return self._copy_queue.pop(oldest)
@@ -572,13 +557,3 @@ def _is_slow(transfer: Transfer) -> bool:
 def _is_small_prefetch(transfer: Transfer) -> bool:
     request = transfer.blob_request
     return request.priority is Priority.PREFETCH and request.size_bytes <= SMALL_BYTES and transfer.is_latency_bound
-
-
-def _next_to_preempt(transfers: Collection[Transfer]) -> Transfer | None:
-    """Return the longest-running idle transfer that has used up its time slice, or None."""
-    candidates = [
-        transfer
-        for transfer in transfers
-        if transfer.idle and clock.monotonic() - transfer.started_at >= TIME_SLICE_SECONDS
-    ]
-    return min(candidates, key=lambda transfer: transfer.started_at, default=None)

@@ -49,12 +49,8 @@ class BandwidthConsumer(Protocol):
         """The current priority. Lower values go first, and the value may change during a wait."""
 
 
-@dataclass(frozen=True, slots=True)
-class _FixedPriorityConsumer:
-    priority: Priority = Priority.ON_DEMAND
-
-
-PASSTHROUGH_CONSUMER = _FixedPriorityConsumer()  # The consumer for pass-through traffic, which has no transfer.
+class _Passthrough:
+    priority = Priority.ON_DEMAND
 
 
 @dataclass(eq=False, slots=True)
@@ -185,6 +181,11 @@ class BandwidthLimiter:
                 return
             await remaining[0].acquire(consumer, count)
             acquired.add(remaining[0])
+
+    async def acquire_for_passthrough(self, store: StoreId, count: int) -> bool:
+        """Wait until `count` bytes may be passed through to a client, and return whether any limit applies."""
+        await self.acquire(_Passthrough(), store, count)
+        return self._slice_bytes(_Passthrough(), store) != UNLIMITED
 
     @asynccontextmanager
     async def reserve(

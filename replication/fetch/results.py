@@ -59,7 +59,7 @@ class ResultRecorder:
 
     def record_batched(self, request: BlobRequest, source: StoreId, seconds: float) -> None:
         """Record a blob that a batch has stored."""
-        self.stats.record_received(request.size_bytes)
+        self.stats.received_bytes += request.size_bytes
         lag_seconds = self._record_stored(request)
         by_source = BytesBySource(Counter({source: request.size_bytes}))
         self.observe(TransferRecord("stored", seconds, request.size_bytes, {}, lag_seconds, request, by_source))

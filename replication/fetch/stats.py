@@ -25,8 +25,6 @@ from replication.reports import (
 
 MIN_SAMPLE_SECONDS = 0.25
 
-MemberReports = Sequence[MemberReport]
-
 
 class _Sample(NamedTuple):
     time: float
@@ -68,36 +66,24 @@ class FetchStats:
         self._since_ms = clock.wall_ms()
         self.misses = 0
         self._stored = 0
-        self._received_bytes = 0
+        self.received_bytes = 0
         self._failed: Counter[str] = Counter()
         self._failures: dict[Digest, FailureReport] = {}  # Newest last.
         self._lags: deque[float] = deque(maxlen=MAX_LAG_SAMPLES)
-        self._meters: dict[Digest, RateMeter] = {}
-
-    def record_miss(self) -> None:
-        """Count a request for a blob that is not present locally."""
-        self.misses += 1
-
-    def record_start(self, digest: Digest) -> None:
-        """Start measuring the rate of the blob's transfer."""
-        self._meters[digest] = RateMeter(clock.monotonic())
+        self._meters: dict[Transfer, RateMeter] = {}
 
     def sample(self, transfers: Iterable[Transfer]) -> None:
         """Sample the progress of the transfers. Call this about once a second."""
         now = clock.monotonic()
         for transfer in transfers:
-            self._meters[transfer.blob_request.digest].sample(now, transfer.received_bytes)
+            self._meters.setdefault(transfer, RateMeter(transfer.started_at)).sample(now, transfer.received_bytes)
 
     def record_end(self, transfer: Transfer) -> None:
         """Record that a transfer has ended, successfully or not."""
-        self._meters.pop(transfer.blob_request.digest, None)
-        self._received_bytes += transfer.received_bytes
+        self._meters.pop(transfer, None)
+        self.received_bytes += transfer.received_bytes
         if transfer.failure:
             self.record_failure(transfer.blob_request.digest, transfer.failure)
-
-    def record_received(self, size_bytes: int) -> None:
-        """Count bytes that have arrived without a transfer."""
-        self._received_bytes += size_bytes
 
     def record_stored(self, digest: Digest, lag_seconds: float | None) -> None:
         """Count a stored blob. `lag_seconds` is the time since this node needed it, if known."""
@@ -122,7 +108,7 @@ class FetchStats:
             del self._failures[next(iter(self._failures))]
 
     def report(
-        self, transfers: Iterable[Transfer], *, pid: int, waiting: Iterable[Digest], members: MemberReports
+        self, transfers: Iterable[Transfer], *, pid: int, waiting: Iterable[Digest], members: Sequence[MemberReport]
     ) -> ReplicatorReport:
         """Build the replicator's report. `members` lists the known peers and their stores."""
         names = {peer.store: peer.member for peer in members}
@@ -132,7 +118,7 @@ class FetchStats:
             misses=self.misses,
             stored=self._stored,
             failed=dict(self._failed),
-            received_bytes=self._received_bytes + sum(transfer.received_bytes for transfer in active),
+            received_bytes=self.received_bytes + sum(transfer.received_bytes for transfer in active),
         )
         return ReplicatorReport(
             pid=pid,
@@ -154,7 +140,7 @@ class FetchStats:
             verified_bytes=max(
                 transfer.hashed_bytes, transfer.download.pieces.verified_bytes if transfer.download else 0
             ),
-            bytes_per_second=round(self._meters[transfer.blob_request.digest].rate, 1),
+            bytes_per_second=round(self._meters[transfer].rate, 1),
             seconds=round(clock.monotonic() - transfer.started_at, 3),
             readers=len(transfer.subscriptions),
             requests=transfer.requests_in_flight,

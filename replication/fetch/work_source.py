@@ -20,22 +20,3 @@ class WorkSource(Protocol):
         `stored` is true if the blob is now present. `tried` is false if the fetch was skipped because no store that has
         the blob is reachable.
         """
-
-
-class ChainedWorkSource:
-    """Several work sources combined in priority order. With no sources, only requested blobs are fetched."""
-
-    def __init__(self, *work_sources: WorkSource) -> None:
-        self._work_sources = work_sources
-
-    def next(self) -> BlobRequest | None:
-        """Return the next blob from the first source that has one."""
-        for work_source in self._work_sources:
-            if request := work_source.next():
-                return request
-        return None
-
-    def on_finished(self, digest: Digest, *, stored: bool, tried: bool = True) -> None:
-        """Notify every source that a fetch has finished."""
-        for work_source in self._work_sources:
-            work_source.on_finished(digest, stored=stored, tried=tried)

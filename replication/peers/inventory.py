@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Annotated, Protocol
+from typing import Annotated
 
 import msgspec
 
@@ -119,14 +119,12 @@ class InventoryCursor:
         return f"incarnation={self.incarnation}&after={self.position}&compacted={self.compacted}"
 
 
-class CacheIndex(Protocol):
-    """An index of the blobs that are cached on other nodes.
-
-    The methods never raise. An implementation that cannot look up a blob reports no locations.
-    """
+class CacheIndex:
+    """An index of the blobs that are cached on other nodes. Its methods never raise. This base class is empty."""
 
     def locations(self, digest: Digest) -> Sequence[StoreId]:
         """Return the stores of other nodes that advertise the blob."""
+        return ()
 
     def record_stored(self, digest: Digest) -> None:
         """Record that this node now has a copy of the blob."""
@@ -134,16 +132,5 @@ class CacheIndex(Protocol):
     def report_missing(self, store: StoreId, digest: Digest) -> None:
         """Record that the store does not have the blob, although it was advertised."""
 
-
-class EmptyCacheIndex:
-    """An empty CacheIndex, for use when there is no inventory gossip."""
-
-    def locations(self, digest: Digest) -> Sequence[StoreId]:
-        """Return no stores."""
-        return ()
-
-    def record_stored(self, digest: Digest) -> None:
-        """Do nothing, since there are no peers to notify."""
-
-    def report_missing(self, store: StoreId, digest: Digest) -> None:
-        """Do nothing, since no locations are recorded."""
+    async def until_changed(self, sequence: int) -> None:
+        """Wait until this node's inventory has a change after `sequence`, or cannot be read."""

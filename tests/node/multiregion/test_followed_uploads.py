@@ -184,7 +184,7 @@ async def test_follower_with_wrong_bytes_is_repaired_by_fetching(cluster: InProc
 async def test_follower_respects_bandwidth_limit(cluster: InProcessCluster) -> None:
     limit = BandwidthLimit(bytes_per_second=4 * MIB, sources=("eu",), targets=("us",))
     async with durable_regions(cluster, durable(limits=(limit,))) as (eu, us):
-        await until(lambda: us.fetcher.acquire_bandwidth(eu.store_id, 1))
+        await until(lambda: us.fetcher.limiter.acquire_for_passthrough(eu.store_id, 1))
         layer, location = noise(5 * MIB, "bounded"), await start_upload(eu)
         location = await patch(eu, location, layer, 0)
         await until(lambda: followed_bytes(us) >= 4 * MIB)

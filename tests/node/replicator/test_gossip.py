@@ -25,11 +25,13 @@ from node import pace
 from node.cluster.inventory_db import Inventory, inventory_file, read_inventory_page
 from node.cluster.store_listing import StoreListing
 from node.config.schema import Config
-from node.metadata.background_reads import background_reader
+from node.metadata.background_reads import ReaderPool, background_reader
 from node.metadata.watch import StateWatch
 from node.replicator import gossip, process
 from node.replicator.gossip import InventoryIndex, run_gossip
+from node.replicator.locations import BlobLocations
 from node.runtime.launch import ProcessSpec
+from node.runtime.service import background
 from node.storage.filesystem import FilesystemStore
 from replication.peers.client import PeerClient
 from tests.support.storage.file_stores import add_blob
@@ -53,7 +55,7 @@ async def scanning_index(directory: Path) -> AsyncIterator[tuple[InventoryIndex,
         background_reader(directory / "state") as read,
     ):
         async with Replica.open(log, state) as replica:
-            index = InventoryIndex.open(directory / "inventory" / "1.sqlite", blobs, ThreadPoolExecutor(1))
+            index = InventoryIndex(directory / "inventory" / "1.sqlite", blobs, ThreadPoolExecutor(1))
             scan_task = asyncio.create_task(index.scan_loop(StoreListing(blobs), read))
             try:
                 yield index, blobs, Proposer(replica, "test")
@@ -137,21 +139,21 @@ async def test_opening_inventory_is_retried_and_logged_once(
         copy = add_blob(blobs, b"copy")
         async with (
             no_peers() as peers,
-            run_gossip(
+            running_gossip(
                 spec, blobs, peers, lambda: None, listing=StoreListing(blobs), watch=MagicMock(StateWatch)
             ) as cached,
         ):
             await until(lambda: caplog.records)
             await asyncio.sleep(0.1)  # The retries during this time must not be logged.
             cached.record_stored(copy)
-            assert cached.locations(copy) == ()
+            assert cached.locations(copy) == []
             assert [each.message for each in caplog.records] == ["inventory_failed"]
             directory.unlink()
             await until(lambda: is_advertised(inventory_file(spec.config, "2"), copy))
             with closing(sqlite.connect(inventory_file(spec.config, "2"))) as other:
                 other.execute("INSERT INTO members VALUES (1, 'us', ?, '', 0, 0, 0, 0, 0)", ("b" * 32,))
                 other.execute("INSERT INTO copies VALUES (?, 1, 0)", (copy.packed,))
-            assert cached.locations(copy) == ("b" * 32,)
+            assert cached.locations(copy) == ["b" * 32]
         assert [each.message for each in caplog.records] == ["inventory_failed"]
 
 
@@ -164,7 +166,7 @@ async def test_unexpected_gossip_error_stops_process(
     monkeypatch.setattr(InventoryIndex, "scan_loop", failing_scan)
     async with scanning_index(tmp_path / "node") as (_, blobs, _), no_peers() as peers:
         stopping = asyncio.Event()
-        async with run_gossip(
+        async with running_gossip(
             process_spec(tmp_path / "node"),
             blobs,
             peers,
@@ -190,7 +192,7 @@ async def test_failed_read_of_the_state_does_not_stop_the_replicator(
         await process._wait_for_store(spec, blobs)
 
         stopping = asyncio.Event()
-        async with run_gossip(spec, blobs, peers, stopping.set, listing=StoreListing(blobs), watch=watch):
+        async with running_gossip(spec, blobs, peers, stopping.set, listing=StoreListing(blobs), watch=watch):
             await until(lambda: watch.subscribe.call_count == 4)
         assert not stopping.is_set()
 
@@ -257,3 +259,10 @@ async def test_inventory_errors_are_logged_instead_of_raised(
         index.record_stored(copy)
         await index._run(lambda: None)
         assert "disk is full" in caplog.records[-1].reason  # type: ignore[attr-defined]
+
+
+@asynccontextmanager
+async def running_gossip(spec, blobs, peers, on_failure, **options):
+    locations = BlobLocations(blobs.store_id, ReaderPool(spec.config.data / "state"))
+    async with background(run_gossip(spec, blobs, peers, locations, **options), on_failure):
+        yield locations

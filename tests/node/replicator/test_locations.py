@@ -7,8 +7,9 @@ from contextlib import closing
 from pathlib import Path
 
 from consensus.model.names import Digest, StoreId
-from node.replicator.locations import BlobLocations, CombinedCacheIndex
-from replication.peers.inventory import EmptyCacheIndex
+from node.metadata.background_reads import ReaderPool
+from node.replicator.locations import BlobLocations
+from replication.peers.inventory import CacheIndex
 from tests.support.consensus.state_node import STORES, StateNode, record
 from tests.support.consensus.strategies import BLOBS
 
@@ -16,7 +17,7 @@ LOCAL, *OTHERS = STORES
 ADVERTISER = StoreId("d" * 32)
 
 
-class AdvertisingIndex(EmptyCacheIndex):
+class AdvertisingIndex(CacheIndex):
     """An index in which one store advertises every blob."""
 
     def locations(self, digest: Digest) -> Sequence[StoreId]:
@@ -24,10 +25,10 @@ class AdvertisingIndex(EmptyCacheIndex):
 
 
 def test_locations_combine_recorded_and_advertised_stores(tmp_path: Path) -> None:
-    with closing(BlobLocations(tmp_path / "state")) as recorded:
-        index = CombinedCacheIndex(LOCAL, recorded, AdvertisingIndex())
-        assert index.locations(BLOBS[0].digest) == [ADVERTISER]  # The state database does not exist yet.
-        with closing(StateNode(tmp_path / "state")) as node:
-            for store, count in ((LOCAL, 0), *zip(OTHERS, (1, 2), strict=True)):
-                node.apply(record(store))
-                assert index.locations(BLOBS[0].digest) == [*OTHERS[:count], ADVERTISER]
+    index = BlobLocations(LOCAL, ReaderPool(tmp_path / "state"))
+    index.advertised = AdvertisingIndex()
+    assert index.locations(BLOBS[0].digest) == [ADVERTISER]  # The state database does not exist yet.
+    with closing(StateNode(tmp_path / "state")) as node:
+        for store, count in ((LOCAL, 0), *zip(OTHERS, (1, 2), strict=True)):
+            node.apply(record(store))
+            assert index.locations(BLOBS[0].digest) == [*OTHERS[:count], ADVERTISER]

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import apsw
@@ -29,7 +30,8 @@ from node.replicator import placement
 from node.replicator.placement import PlacementController
 from node.replicator.prefetch import Prefetcher
 from node.storage.filesystem import FilesystemStore
-from replication.fetch.ratelimit import PASSTHROUGH_CONSUMER, UNLIMITED, BandwidthLimiter
+from replication.fetch.ratelimit import UNLIMITED, BandwidthLimiter
+from replication.fetch.sources import Priority
 from replication.placement import scan
 from replication.placement.backlog import Backlog
 from tests.support.consensus.manifests import APP, apply_image, apply_manifest
@@ -37,6 +39,7 @@ from tests.support.consensus.policies import prefetch_rules
 from tests.support.consensus.state_node import StateNode
 from tests.support.content import typed_digest
 from tests.support.gateway.policy import replace_policy
+from tests.support.replication.fetching import FakeConsumer
 from tests.support.storage.file_stores import add_blob
 from tests.support.virtual_time import on_virtual_time_with_threads
 from tests.support.waiting import until
@@ -65,15 +68,8 @@ class RegionNode:
 
     def __post_init__(self) -> None:
         prefetcher = Prefetcher("us", self.directory / "pull-model", self.store)
-        self.controller = PlacementController(
-            "us",
-            self.directory / "state",
-            self.store,
-            self.limiter,
-            prefetcher,
-            member="us-1",
-            get_status=self.get_status,
-        )
+        config = SimpleNamespace(node=SimpleNamespace(name="us-1", region="us"), data=self.directory)
+        self.controller = PlacementController(config, self.store, self.limiter, prefetcher, self.get_status)
 
     async def get_status(self) -> RegionNode:
         return self
@@ -323,7 +319,9 @@ async def test_bandwidth_limits_update_while_store_hangs(us: RegionNode) -> None
                 ReplicationPolicy(limits=(BandwidthLimit(bytes_per_second=MIN_BYTES_PER_SECOND),)),
             )
         )
-        await until(lambda: region.limiter.max_slice_bytes(PASSTHROUGH_CONSUMER, store.store_id) != UNLIMITED)
+        await until(
+            lambda: region.limiter.max_slice_bytes(FakeConsumer(Priority.ON_DEMAND), store.store_id) != UNLIMITED
+        )
         running.cancel()
         await asyncio.wait([running])
         await watch.aclose()
@@ -334,14 +332,14 @@ async def test_load_limits_applies_policy_before_first_fetch(us: RegionNode) -> 
         us.node, us.store, us.directory / "new"
     ).controller.load_limits()  # The state database does not exist yet.
     await us.controller.load_limits()
-    assert us.limiter.max_slice_bytes(PASSTHROUGH_CONSUMER, us.store.store_id) == UNLIMITED
+    assert us.limiter.max_slice_bytes(FakeConsumer(Priority.ON_DEMAND), us.store.store_id) == UNLIMITED
     us.node.apply(
         replace_policy(
             us.node.views, ReplicationPolicy(limits=(BandwidthLimit(bytes_per_second=MIN_BYTES_PER_SECOND),))
         )
     )
     await us.controller.load_limits()
-    assert us.limiter.max_slice_bytes(PASSTHROUGH_CONSUMER, us.store.store_id) < MIN_BYTES_PER_SECOND
+    assert us.limiter.max_slice_bytes(FakeConsumer(Priority.ON_DEMAND), us.store.store_id) < MIN_BYTES_PER_SECOND
 
 
 async def test_rule_of_a_project_scans_only_that_project(us: RegionNode, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,7 +20,7 @@ from node.replicator import repair
 from node.replicator.repair import Repairer
 from node.storage.base import NodeStore
 from node.storage.filesystem import FilesystemStore
-from replication.peers.inventory import EmptyCacheIndex
+from replication.peers.inventory import CacheIndex
 from tests.support.consensus.state_node import STORES, StateNode, record, snapshot_of
 from tests.support.consensus.strategies import BLOBS
 from tests.support.virtual_time import on_virtual_time_with_threads
@@ -36,7 +36,7 @@ class RegionNode:
     def __init__(self, directory: Path, store: FilesystemStore, node: StateNode) -> None:
         self.node = node
         self.store = store
-        self.repairer = Repairer("us", store, StoreListing(store), EmptyCacheIndex())
+        self.repairer = Repairer("us", store, StoreListing(store), CacheIndex())
         self.attempted: list[Digest] = []
 
     def read[T](self, function: Callable[[ReadTxn], T]) -> Awaitable[T]:
@@ -116,7 +116,7 @@ def bucket_with(us: RegionNode, listed: list[Digest], stored: list[Digest]) -> M
 
 
 def repairer_of(bucket: NodeStore) -> Repairer:
-    return Repairer("us", bucket, StoreListing(bucket), EmptyCacheIndex())
+    return Repairer("us", bucket, StoreListing(bucket), CacheIndex())
 
 
 async def test_each_listing_of_a_bucket_is_checked_once(us: RegionNode) -> None:

@@ -18,8 +18,9 @@ from consensus.model.policy import MAX_RULES, MIN_BYTES_PER_SECOND, BandwidthLim
 from consensus.system import clock
 from node.registry.remote.blobs import MAX_READS, PullReporter, RemoteBlobs
 from node.replicator import rpc, silence
-from node.replicator.rpc import BlobRead, ReplicatorClient, serve_replicator
+from node.replicator.rpc import BlobRead, ReplicatorClient
 from node.runtime.ipc import MAX_MESSAGE_BYTES
+from node.runtime.ipc_calls import serve_calls
 from node.storage.downloads import FilesystemDownloads
 from node.storage.filesystem import FilesystemStore
 from replication import reports
@@ -42,14 +43,12 @@ def store(tmp_path: Path) -> Iterator[FilesystemStore]:
         yield store
 
 
-class CountingFetcher(Fetcher):
-    """A fetcher that counts the calls of `acquire_bandwidth`."""
-
+class CountingLimiter(BandwidthLimiter):
     acquire_count = 0
 
-    async def acquire_bandwidth(self, store: StoreId, count: int) -> bool:
+    async def acquire_for_passthrough(self, store: StoreId, count: int) -> bool:
         self.acquire_count += 1
-        return await super().acquire_bandwidth(store, count)
+        return await super().acquire_for_passthrough(store, count)
 
 
 @pytest.fixture
@@ -66,20 +65,20 @@ async def replicator(
     gate: GatedSource | None = None,
     limiter: BandwidthLimiter | None = None,
     check_allowed: Callable[[Digest], None] = lambda _: None,
-) -> AsyncIterator[tuple[CountingFetcher, FilesystemDownloads]]:
+) -> AsyncIterator[tuple[Fetcher, FilesystemDownloads]]:
     records = list[TransferRecord]()
     downloads = FilesystemDownloads.open(
         store.directory.parent / "downloads", store, incarnation="1", check_allowed=check_allowed
     )
     async with (
-        CountingFetcher(gate or GatedSource(), store, downloads, observe=records.append, limiter=limiter) as fetcher,
-        serve_replicator(fetcher, socket),
+        Fetcher(gate or GatedSource(), store, downloads, observe=records.append, limiter=limiter) as fetcher,
+        serve_calls(service_of(fetcher), socket),
     ):
         yield fetcher, downloads
 
 
 async def test_passthrough_acquires_bandwidth_from_replicator(store: FilesystemStore, socket: Path) -> None:
-    limiter = BandwidthLimiter()
+    limiter = CountingLimiter()
     limiter.configure([BandwidthLimit(bytes_per_second=MIN_BYTES_PER_SECOND)], 0)
     client = ReplicatorClient(socket.with_name("missing"))
     # Without a replicator, this returns immediately.
@@ -90,7 +89,7 @@ async def test_passthrough_acquires_bandwidth_from_replicator(store: FilesystemS
         for _ in range(4):
             await client.acquire_bandwidth(STORE, MIN_BYTES_PER_SECOND // 8)
         assert clock.monotonic() - started_at > 0.3
-        assert fetcher.acquire_count == 4
+        assert fetcher.limiter.acquire_count == 4
         await client.close()
 
 
@@ -98,11 +97,11 @@ async def test_unlimited_result_is_cached(
     store: FilesystemStore, socket: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rpc, "UNLIMITED_CACHE_SECONDS", 3600.0)
-    async with replicator(store, socket, limiter=BandwidthLimiter()) as (fetcher, _):
+    async with replicator(store, socket, limiter=CountingLimiter()) as (fetcher, _):
         client = ReplicatorClient(socket)
         for _ in range(10):
             await client.acquire_bandwidth(STORE, 1024 * MIN_BYTES_PER_SECOND)
-        assert fetcher.acquire_count == 1
+        assert fetcher.limiter.acquire_count == 1
         await client.close()
 
 
@@ -165,7 +164,7 @@ def test_largest_prefetch_batch_fits_into_a_message() -> None:
     (batch,) = message_batches(
         [BlobRequest(Digest.parse(LONGEST_DIGEST), LARGE, sources, bytes(size), LARGE) for size in sizes]
     )
-    assert len(rpc._Service.prefetch.request(batch).message) <= MAX_MESSAGE_BYTES
+    assert len(rpc.ReplicatorService.prefetch.request(batch).message) <= MAX_MESSAGE_BYTES
 
 
 class RecordingReadTracker:
@@ -188,7 +187,7 @@ async def test_largest_batch_of_pull_reports_fits_into_a_message(store: Filesyst
     downloads = FilesystemDownloads.open(store.directory.parent / "downloads", store, incarnation="1")
     async with (
         Fetcher(GatedSource(), store, downloads, observe=lambda _: None) as fetcher,
-        serve_replicator(fetcher, socket, read_tracker=tracker),
+        serve_calls(service_of(fetcher, tracker.record_reads), socket),
     ):
         client = ReplicatorClient(socket)
         reporter = PullReporter(client.record_reads)
@@ -242,3 +241,7 @@ async def test_missing_replicator_fails_a_subscription(socket: Path, monkeypatch
     with pytest.raises(ReplicatorUnavailable, match="not responding"):
         await anext(client.subscribe(BlobRequest(Digest.parse(LONGEST_DIGEST), 1, ()), 0, 1))
     await client.close()
+
+
+def service_of(fetcher: Fetcher, on_reads=None) -> rpc.ReplicatorService:
+    return rpc.ReplicatorService(fetcher, None, lambda: fetcher.report(1, ()), on_reads, lambda _: [], None)

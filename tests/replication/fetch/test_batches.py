@@ -105,7 +105,7 @@ async def test_batches_are_pipelined_within_the_limit_and_projects_take_turns(st
     async with batching_fetcher(store, source) as (fetcher, _):
         fetcher.prefetch(copies)
         assert copies[-1].digest in fetcher._batches.digests
-        link = fetcher._limiter.link_of(STORE)
+        link = fetcher.limiter.link_of(STORE)
         await until(lambda: len(link._waiting) + len(source.batches) == len(fetcher._batches._tasks))
         assert len(source.batches) > 1
         assert sum(blob.size_bytes for batch in source.batches for blob in batch) <= FIRST_BYTES

@@ -7,7 +7,6 @@ import hashlib
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass, field
-from functools import partial
 
 import pytest
 
@@ -19,7 +18,7 @@ from consensus.system import clock
 from replication.fetch import passthrough
 from replication.fetch.outcomes import TransferRecord
 from replication.fetch.passthrough import PassthroughManager
-from replication.fetch.ratelimit import PASSTHROUGH_CONSUMER, BandwidthLimiter
+from replication.fetch.ratelimit import BandwidthLimiter
 from replication.fetch.sources import BlobRequest, SourcesUnreachable, TooManyTransfers
 from replication.peers.messages import NO_REASON, RangeResponse, TransferReason
 from tests.support.content import typed_digest
@@ -87,7 +86,7 @@ async def running_passthrough(
     digest = typed_digest(CONTENT)
     request = BlobRequest(digest, len(CONTENT), (NEAR, FAR), hasher.digests(len(CONTENT)))
     manager = PassthroughManager(
-        source, observe=records.append, acquire=partial((limiter or BandwidthLimiter()).acquire, PASSTHROUGH_CONSUMER)
+        source, observe=records.append, acquire=(limiter or BandwidthLimiter()).acquire_for_passthrough
     )
     async with asyncio.timeout(20):
         yield manager, request, records

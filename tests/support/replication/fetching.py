@@ -159,7 +159,7 @@ async def running_fetcher(
         observe=records.append,
         limiter=bandwidth_limiter(),
         cache_index=cache_index,
-        work_source=work_source,
+        work_sources=[work_source] if work_source else [],
     )
     async with asyncio.timeout(seconds), fetcher:
         yield fetcher, records

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from consensus.model import parts
 
@@ -23,27 +23,17 @@ def piece_size_for(size_bytes: int) -> int:
 class Pieces:
     """The download progress of a blob, divided into pieces that each fill from their first byte.
 
-    `received` gives the number of bytes already present in each piece, and `verified` gives how many of those have been
-    verified. Either may have fewer entries than there are pieces; missing entries count as 0. If `verifiable` is false,
-    no bytes can be verified until the blob is complete.
+    If `verifiable` is false, no bytes can be verified until the blob is complete.
     """
 
-    def __init__(
-        self,
-        size_bytes: int,
-        piece_bytes: int,
-        received: Iterable[int] = (),
-        verified: Iterable[int] = (),
-        *,
-        verifiable: bool = False,
-    ) -> None:
+    def __init__(self, size_bytes: int, piece_bytes: int, *, verifiable: bool = False) -> None:
         self.size_bytes = size_bytes
         self.piece_bytes = piece_bytes
         self.count = -(-size_bytes // piece_bytes)
         self.verifiable = verifiable
-        self._received = self._padded(received)
-        self._verified = self._padded(verified)
-        self.received_bytes = sum(self._received)
+        self._received = [0] * self.count
+        self._verified = [0] * self.count
+        self.received_bytes = 0
 
     @property
     def complete(self) -> bool:
@@ -148,7 +138,3 @@ class Pieces:
                 return max(offset, received_end)
             offset = received_end
         return self.size_bytes
-
-    def _padded(self, counts: Iterable[int]) -> list[int]:
-        values = [*counts][: self.count]
-        return values + [0] * (self.count - len(values))

@@ -355,7 +355,7 @@ class DownloadScenario(BlobScenario):
         parts = PartHasher()
         parts.update(content)
         with closing(self._store(directory)) as store:
-            downloads = FilesystemDownloads.open(directory / "downloads", store, incarnation=incarnation)
+            downloads = FilesystemDownloads(directory / "downloads", store, incarnation=incarnation)
             for stop in (self._SUSPEND_OFFSET, len(content)):
                 download = await downloads.open_download(digest, len(content), parts.digests(len(content)))
                 assert await download.write(0, content[download.pieces.received_end(0) : stop])

@@ -67,7 +67,7 @@ async def connect(
     """
     config = launch.config
     downloads = await asyncio.to_thread(
-        FilesystemDownloads.open, config.data / DOWNLOADS_DIRECTORY, blobs, incarnation=launch.incarnation
+        FilesystemDownloads, config.data / DOWNLOADS_DIRECTORY, blobs, incarnation=launch.incarnation
     )
     members = open_member_view(config, stack)
     peers = create_peer_client(config, members)

@@ -175,7 +175,7 @@ def _open_staging(
     followed_dir = spec.config.data / FOLLOWED_UPLOADS_DIRECTORY
     uploads = FilesystemUploads.open(followed_dir, blobs, incarnation=spec.incarnation)
     push_room_bytes = SpaceLimit.CACHING.bytes_for(config) - SpaceLimit.UPLOADS.bytes_for(config)
-    downloads = FilesystemDownloads.open(
+    downloads = FilesystemDownloads(
         config.data / DOWNLOADS_DIRECTORY,
         blobs,
         incarnation=spec.incarnation,

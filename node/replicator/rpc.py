@@ -7,6 +7,8 @@ must end when the caller gives up.
 subscription is silent while it waits, so any message on the connection shows that the replicator is working.
 """
 
+# ruff: noqa: D102  The methods of the client document the calls.
+
 from __future__ import annotations
 
 import asyncio

@@ -2,88 +2,53 @@
 
 The file is updated in place after the data is written, and is not synced. A part that failed verification is never
 recorded as received. Processes of the same incarnation of the node can trust the file as it is. Later incarnations
-trust it only as far as the part digests confirm the data.
+trust it only as far as the part digests confirm the data. The functions raise OSError.
 """
-
-from __future__ import annotations
 
 import errno
 import os
 import struct
-import zlib
-from dataclasses import dataclass
+from typing import NamedTuple
 
-import msgpack
-
-from consensus.errors import InvalidName
 from consensus.model.names import Digest
 from consensus.model.parts import new_hasher
 
-HEADER_BYTES = 512
-_FORMAT = 2
+_HEADER = struct.Struct("16s16s16s")
 _ENTRY = struct.Struct(">I")  # The number of bytes received of one piece.
 
 
-@dataclass(frozen=True, slots=True)
-class DownloadStateHeader:
-    """The header of the state file, which identifies the download.
+class StateHeader(NamedTuple):
+    """Checksums of the blob and its piece size, of the writer's incarnation, and of the part digests that it used."""
 
-    `incarnation` is that of the processes that wrote the entries. `parts_checksum` identifies the part digests against
-    which the entries were verified.
-    """
-
-    digest: Digest
-    size_bytes: int
-    piece_bytes: int
-    incarnation: str
-    parts_checksum: bytes
-
-    def encode(self) -> bytes:
-        """Encode the header as exactly HEADER_BYTES bytes.
-
-        The layout is a CRC-32 of the remaining bytes (4 bytes), the body length (2 bytes), the msgpack body and zero
-        padding. Integers are big-endian.
-        """
-        fields = (str(self.digest), self.size_bytes, self.piece_bytes, self.incarnation, self.parts_checksum)
-        body: bytes = msgpack.packb((_FORMAT, *fields))
-        rest = (len(body).to_bytes(2, "big") + body).ljust(HEADER_BYTES - 4, b"\0")
-        return zlib.crc32(rest).to_bytes(4, "big") + rest
-
-    @classmethod
-    def decode(cls, content: bytes) -> DownloadStateHeader | None:
-        """Decode a header, or return None if `content` was not produced by `encode`."""
-        rest = content[4:]
-        if len(content) != HEADER_BYTES or zlib.crc32(rest) != int.from_bytes(content[:4], "big"):
-            return None
-        body = rest[2 : 2 + int.from_bytes(rest[:2], "big")]
-        try:
-            version, name, *fields = msgpack.unpackb(body, use_list=False)
-            return cls(Digest.parse(name), *fields) if version == _FORMAT else None
-        except ValueError, TypeError, InvalidName, msgpack.UnpackException:
-            return None
+    blob: bytes
+    incarnation: bytes
+    parts: bytes
 
 
-def checksum_parts(parts: bytes) -> bytes:
-    """Return a checksum that identifies a list of part digests."""
-    return new_hasher(parts).digest(16)
+def header_for(digest: Digest, piece_bytes: int, incarnation: str, parts: bytes) -> StateHeader:
+    """Return the header of a download."""
+    fields = (f"{digest} {piece_bytes}".encode(), incarnation.encode(), parts)
+    return StateHeader(*(new_hasher(field).digest(16) for field in fields))
+
+
+def write_header(descriptor: int, header: StateHeader) -> None:
+    """Write the header."""
+    _write(descriptor, _HEADER.pack(*header), 0)
 
 
 def write_entry(descriptor: int, piece: int, received: int) -> None:
-    """Record the number of bytes received of a piece.
+    """Record the number of bytes received of a piece."""
+    _write(descriptor, _ENTRY.pack(received), _HEADER.size + piece * _ENTRY.size)
 
-    Raises:
-        OSError: the write failed.
-    """
-    entry = _ENTRY.pack(received)
-    if os.pwrite(descriptor, entry, HEADER_BYTES + piece * _ENTRY.size) != _ENTRY.size:
+
+def read_state(descriptor: int, pieces: int) -> tuple[StateHeader, list[int]]:
+    """Return the header, and the bytes received of each piece. Whatever was never written reads as zeros."""
+    size_bytes = _HEADER.size + pieces * _ENTRY.size
+    content = os.pread(descriptor, size_bytes, 0).ljust(size_bytes, b"\0")
+    entries = [received for (received,) in _ENTRY.iter_unpack(content[_HEADER.size :])]
+    return StateHeader(*_HEADER.unpack_from(content)), entries
+
+
+def _write(descriptor: int, content: bytes, offset: int) -> None:
+    if os.pwrite(descriptor, content, offset) != len(content):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-
-
-def read_entries(descriptor: int, count: int) -> list[int]:
-    """Return the number of bytes received of each piece. An entry that was never written reads as 0.
-
-    Raises:
-        OSError: the read failed.
-    """
-    content = os.pread(descriptor, count * _ENTRY.size, HEADER_BYTES).ljust(count * _ENTRY.size, b"\0")
-    return [received for (received,) in _ENTRY.iter_unpack(content)]

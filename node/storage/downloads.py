@@ -25,11 +25,8 @@ from consensus.system import clock, entropy
 from node.runtime import threads
 from node.storage.base import NodeStore, disk_errors
 from node.storage.download_files import LockedDownload
-from node.storage.download_state import DownloadStateHeader, checksum_parts
 from node.storage.reader import FileReader
 from node.storage.upload_session import discard
-from replication.fetch.verify import PartDigests
-from replication.pieces import piece_size_for
 from replication.stores import BlobDenied, BlobNotFound, StoreError, StoreFailed, UploadBusy, UploadNotFound
 
 DOWNLOADS_DIRECTORY = "downloads"
@@ -85,7 +82,7 @@ class FilesystemDownload:
             self.drop_unverified(piece)
         elif verified > begin:  # Readers are about to get another part.
             self._check_allowed()
-        return bool(is_valid)
+        return is_valid
 
     def drop_unverified(self, piece: int) -> None:
         """Drop the unverified bytes of a piece."""
@@ -103,42 +100,36 @@ class FilesystemDownload:
     async def hash_up_to(self, end: int) -> int:
         """Continue hashing the blob up to the given offset, and return the offset reached."""
         self._check_allowed()
-        checked: int = await self._run(partial(self._locked.hash_up_to, end))
-        return checked
+        return await self._run(partial(self._locked.hash_up_to, end))
 
     async def commit(self, digest: Digest) -> int:
         """Verify the complete download, store it durably as the blob, and return its size in bytes."""
         self._check_allowed()
-        size_bytes: int = await self._run(partial(self._locked.commit, digest), self._store.committers)
-        return size_bytes
+        return await self._run(partial(self._locked.commit, digest), self._store.committers)
 
     async def suspend(self) -> None:
         """Release the download so that a later fetch can resume it."""
-        await self._run(self._after_pending_jobs(self._locked.release))
+        await self._run_last(self._locked.release)
 
     async def discard(self) -> None:
         """Delete the download's remaining files."""
-        await self._run(self._after_pending_jobs(self._locked.remove))
+        await self._run_last(self._locked.remove)
 
-    async def _run(self, job: Any, executor: Executor | None = None) -> Any:
+    async def _run[T](self, job: Callable[[], T], executor: Executor | None = None) -> T:
         future = (executor or self._store.writers).submit(job)
         self._jobs.add(future)
         future.add_done_callback(self._jobs.discard)
         return await threads.wait_for_result(future)
 
-    def _after_pending_jobs(self, job: Any) -> Any:
-        """Wrap `job` so that it first waits for all pending jobs.
-
-        Jobs whose callers were cancelled may still be running. They were queued earlier, so they have already started
-        and the wait cannot deadlock.
-        """
+    async def _run_last(self, job: Callable[[], None]) -> None:
+        """Run `job` after those whose callers were cancelled. They were queued earlier, so this cannot deadlock."""
         pending = [*self._jobs]
 
         def run() -> None:
             wait(pending)
             job()
 
-        return run
+        await self._run(run)
 
 
 class FilesystemDownloads:
@@ -148,12 +139,19 @@ class FilesystemDownloads:
         self,
         directory: Path,
         store: NodeStore,
-        incarnation: str,
-        uploads: Path | None,
-        check_allowed: Callable[[Digest], None],
         *,
+        incarnation: str,
+        uploads: Path | None = None,
+        check_allowed: Callable[[Digest], None] = lambda _: None,
         push_room_bytes: int = 0,
     ) -> None:
+        """Open the downloads in `directory`, creating it if necessary. This blocks, and raises StoreError.
+
+        `incarnation` means the same as in `FilesystemUploads.open`. A download takes over the beginning of its blob from
+        a followed upload in `uploads`. `check_allowed` raises StoreError for a blob that must not be stored here, also
+        while its download runs. Downloads for the cache leave `push_room_bytes` free above the store's minimum.
+        """
+        store.prepare_staging(directory, "downloads")
         self._push_room_bytes = push_room_bytes
         self._directory = directory
         self._store = store
@@ -164,40 +162,13 @@ class FilesystemDownloads:
         self._whole_blobs = asyncio.Semaphore(MAX_WHOLE_BLOBS)
         self._active: list[LockedDownload] = []
 
-    @classmethod
-    def open(
-        cls,
-        directory: Path,
-        store: NodeStore,
-        *,
-        incarnation: str,
-        uploads: Path | None = None,
-        check_allowed: Callable[[Digest], None] = lambda _: None,
-        push_room_bytes: int = 0,
-    ) -> FilesystemDownloads:
-        """Open the downloads in `directory`, creating it if necessary. Blocks.
-
-        `incarnation` means the same as in `FilesystemUploads.open`. `uploads` is a directory of followed uploads:
-        if one of them holds the beginning of a requested blob, the download takes over its bytes. `check_allowed`
-        raises StoreError for a blob that must not be stored here. It is called before a download starts, while it runs,
-        and before it is committed. Downloads for the cache leave `push_room_bytes` free above the store's minimum.
-
-        Raises:
-            InvalidStore: `directory` is not on the same file system as the blobs.
-            StoreFull: the disk is full.
-            StoreFailed: the disk failed.
-        """
-        store.prepare_staging(directory, "downloads")
-        return cls(directory, store, incarnation, uploads, check_allowed, push_room_bytes=push_room_bytes)
-
     async def open_download(
         self, digest: Digest, size_bytes: int, parts: bytes = b"", *, is_for_cache: bool = False
     ) -> FilesystemDownload:
         """Resume an interrupted download of the blob, or start a new one."""
         self._check_allowed(digest)
-        header = self._header(digest, size_bytes, parts)
         spare_bytes = self._push_room_bytes if is_for_cache else 0
-        job = partial(self._resume_or_begin, header, PartDigests.for_blob(digest, size_bytes, parts), spare_bytes)
+        job = partial(self._resume_or_begin, digest, size_bytes, parts, spare_bytes)
         locked = await threads.acquire(self._store.writers, job, LockedDownload.release)
         return FilesystemDownload(self._store, locked, partial(self._check_allowed, digest))
 
@@ -241,10 +212,6 @@ class FilesystemDownloads:
         """Delete unlocked downloads that have been idle for `idle_seconds`, and return their number."""
         return await threads.run(self._store.writers, partial(self._remove_idle, clock.wall_ms() / 1000 - idle_seconds))
 
-    def _header(self, digest: Digest, size_bytes: int, parts: bytes = b"") -> DownloadStateHeader:
-        piece_bytes = piece_size_for(size_bytes)
-        return DownloadStateHeader(digest, size_bytes, piece_bytes, self._incarnation, checksum_parts(parts))
-
     def _new_directory(self, digest: Digest) -> Path:
         return self._directory / f"{digest.hex}.{entropy.new_uuid()}"
 
@@ -260,43 +227,27 @@ class FilesystemDownloads:
         if self._store.confirm(digest, size_bytes):
             return None
         self._store.require_free_space(size_bytes)
-        header = self._header(digest, size_bytes)
-        return LockedDownload.begin(self._store, self._new_directory(digest), header, None, is_resumable=False)
+        locked = LockedDownload(self._store, self._incarnation, digest, size_bytes)
+        locked.begin(self._new_directory(digest), is_resumable=False)
+        return locked
 
-    def _resume_or_begin(
-        self, header: DownloadStateHeader, part_digests: PartDigests | None, spare_bytes: int
-    ) -> LockedDownload:
-        resumable = (
-            LockedDownload.resume(self._store, candidate, header, part_digests)
-            for candidate in _list_subdirectories(self._directory, header.digest.hex)
-        )
-        locked = next(filter(None, resumable), None) or self._begin_from_upload(header, part_digests)
+    def _resume_or_begin(self, digest: Digest, size_bytes: int, parts: bytes, spare_bytes: int) -> LockedDownload:
+        locked = LockedDownload(self._store, self._incarnation, digest, size_bytes, parts)
+        is_open = any(map(locked.resume, _list_subdirectories(self._directory, digest.hex)))
+        if not is_open and self._uploads and parts:
+            uploads = _list_subdirectories(self._uploads)
+            is_open = any(locked.take_over(self._new_directory(digest), upload) for upload in uploads)
 
         with self._space_lock:
             try:
-                missing_bytes = locked.missing_bytes if locked else header.size_bytes
-                self._require_free_space(missing_bytes + spare_bytes)
-                locked = locked or LockedDownload.begin(
-                    self._store, self._new_directory(header.digest), header, part_digests
-                )
+                self._require_free_space(locked.missing_bytes + spare_bytes)
             except BaseException:
-                if locked:
-                    locked.release()
+                locked.release()
                 raise
+            if not is_open:
+                locked.begin(self._new_directory(digest))
             self._active.append(locked)
         return locked
-
-    def _begin_from_upload(
-        self, header: DownloadStateHeader, part_digests: PartDigests | None
-    ) -> LockedDownload | None:
-        if self._uploads is None or part_digests is None or not part_digests.parts:
-            return None
-        directory = self._new_directory(header.digest)
-        converted = (
-            LockedDownload.from_upload(self._store, directory, header, part_digests, candidate)
-            for candidate in _list_subdirectories(self._uploads)
-        )
-        return next(filter(None, converted), None)
 
     def _require_free_space(self, size_bytes: int) -> None:
         """Check that there is space for `size_bytes` plus the missing bytes of all active downloads.

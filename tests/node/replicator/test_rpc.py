@@ -67,7 +67,7 @@ async def replicator(
     check_allowed: Callable[[Digest], None] = lambda _: None,
 ) -> AsyncIterator[tuple[Fetcher, FilesystemDownloads]]:
     records = list[TransferRecord]()
-    downloads = FilesystemDownloads.open(
+    downloads = FilesystemDownloads(
         store.directory.parent / "downloads", store, incarnation="1", check_allowed=check_allowed
     )
     async with (
@@ -184,7 +184,7 @@ async def test_largest_batch_of_pull_reports_fits_into_a_message(store: Filesyst
     """A batch that does not fit would be retried forever, and no later pull would be reported."""
     name, tracker = RepositoryName.parse("r" * 255), RecordingReadTracker()
     reads = [(name.value, Digest.parse(f"sha512:{number:0128x}")) for number in range(MAX_READS + 1)]
-    downloads = FilesystemDownloads.open(store.directory.parent / "downloads", store, incarnation="1")
+    downloads = FilesystemDownloads(store.directory.parent / "downloads", store, incarnation="1")
     async with (
         Fetcher(GatedSource(), store, downloads, observe=lambda _: None) as fetcher,
         serve_calls(service_of(fetcher, tracker.record_reads), socket),

@@ -11,8 +11,7 @@ from pathlib import Path
 import pytest
 
 from consensus.model import parts
-from consensus.model.names import Digest
-from node.storage.download_state import DownloadStateHeader, checksum_parts, read_entries
+from node.storage.download_state import header_for, read_state
 from node.storage.downloads import FilesystemDownload, FilesystemDownloads
 from node.storage.filesystem import FilesystemStore
 from replication.stores import BlobNotFound, DigestMismatch, StoreFull
@@ -38,7 +37,7 @@ def content_part_digests() -> bytes:
 
 
 def open_downloads(store: FilesystemStore, incarnation: str = "1") -> FilesystemDownloads:
-    return FilesystemDownloads.open(store.directory.parent / "downloads", store, incarnation=incarnation)
+    return FilesystemDownloads(store.directory.parent / "downloads", store, incarnation=incarnation)
 
 
 async def test_pieces_arrive_in_any_order_and_are_readable_immediately(store: FilesystemStore) -> None:
@@ -268,7 +267,7 @@ async def test_unusable_download_is_started_from_scratch(store: FilesystemStore,
         case "no state":
             (directory / "state").unlink()
         case "other digest":
-            header = DownloadStateHeader(typed_digest(b"x"), len(CONTENT), PIECE, "1", bytes(16)).encode()
+            header = b"".join(header_for(typed_digest(b"x"), PIECE, "1", content_part_digests()))
             (directory / "state").write_bytes(header)
         case "random state":
             (directory / "state").write_bytes(noise(600))
@@ -283,14 +282,10 @@ async def test_unusable_download_is_started_from_scratch(store: FilesystemStore,
 
 
 async def test_invalid_state_file_reports_no_progress(store: FilesystemStore, tmp_path: Path) -> None:
-    assert DownloadStateHeader.decode(b"") is None
-    header = DownloadStateHeader(Digest.parse(str(DIGEST)), 7, PIECE, "i" * 32, checksum_parts(b""))
-    assert DownloadStateHeader.decode(header.encode()) == header
-    assert DownloadStateHeader.decode(header.encode()[:-1] + b"x") is None
     (tmp_path / "short").write_bytes(b"")
     descriptor = os.open(tmp_path / "short", os.O_RDONLY)
     try:
-        assert read_entries(descriptor, 3) == [0] * 3
+        assert read_state(descriptor, 3) == ((bytes(16),) * 3, [0] * 3)
     finally:
         os.close(descriptor)
 

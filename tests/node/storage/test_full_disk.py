@@ -131,13 +131,13 @@ async def fill_download(download: FilesystemDownload, content: bytes, upto: int 
 async def test_admitted_downloads_have_enough_space_to_finish(files: FileStores) -> None:
     store = files.store()
     large, small, more = noise(10 * MIB), noise(5 * MIB, 1), noise(2 * MIB, 2)
-    download = await FilesystemDownloads.open(files.data / "downloads", store, incarnation="1").open_download(
+    download = await FilesystemDownloads(files.data / "downloads", store, incarnation="1").open_download(
         typed_digest(large), len(large)
     )
     await fill_download(download, large, 8 * MIB)
     await download.suspend()
     # Simulate a restarted process.
-    downloads = FilesystemDownloads.open(files.data / "downloads", store, incarnation="1")
+    downloads = FilesystemDownloads(files.data / "downloads", store, incarnation="1")
     both = [await downloads.open_download(typed_digest(content), len(content)) for content in (large, small)]
     with pytest.raises(StoreFull):
         await downloads.open_download(typed_digest(more), len(more))

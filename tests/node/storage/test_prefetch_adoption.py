@@ -39,9 +39,7 @@ def open_prefetches(store: FilesystemStore, incarnation: str = "1") -> Filesyste
 
 def open_downloads(store: FilesystemStore) -> FilesystemDownloads:
     directory = store.directory.parent
-    return FilesystemDownloads.open(
-        directory / "downloads", store, incarnation="1", uploads=directory / "upload-mirrors"
-    )
+    return FilesystemDownloads(directory / "downloads", store, incarnation="1", uploads=directory / "upload-mirrors")
 
 
 async def leave_prefetch(store: FilesystemStore, content: bytes, incarnation: str = "1") -> None:

@@ -217,7 +217,7 @@ async def test_gateway_of_a_member_starts_without_its_disk(
         blobs = await factory.open_store(config, identity, stack, for_gateway=True)
         stack.callback(released.set)
         FilesystemUploads.open(tmp_path / "uploads", blobs, incarnation="1")
-        FilesystemDownloads.open(tmp_path / "downloads", blobs, incarnation="1")
+        FilesystemDownloads(tmp_path / "downloads", blobs, incarnation="1")
         assert (await StoreProbe(blobs, lambda: "")()).state == "failed"
         assert contents(disk) == []
 

@@ -133,7 +133,7 @@ async def check_random_faults(tmp_path: Path, seed: int, honest: int) -> None:
     digest = typed_digest(content)
     request = BlobRequest(digest, size, tuple(STORES), hasher.digests(size))
     store = FilesystemStore.at(tmp_path / "blobs", store_id=StoreId("f" * 32), min_free_bytes=0)
-    downloads = FilesystemDownloads.open(tmp_path / "downloads", store, incarnation="1")
+    downloads = FilesystemDownloads(tmp_path / "downloads", store, incarnation="1")
     source = FaultySource(content, rng, {HONEST} if honest else set(), base_rtt)
     try:
         async with asyncio.timeout(60), Fetcher(source, store, downloads, observe=lambda _: None) as fetcher:

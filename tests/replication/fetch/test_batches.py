@@ -67,7 +67,7 @@ async def batching_fetcher(
 ) -> AsyncIterator[tuple[Fetcher, list[TransferRecord]]]:
     records: list[TransferRecord] = []
     directory = store.directory.parent / "downloads"
-    downloads = FilesystemDownloads.open(directory, store, incarnation="1", check_allowed=check_allowed)
+    downloads = FilesystemDownloads(directory, store, incarnation="1", check_allowed=check_allowed)
     async with Fetcher(
         source,
         store,
@@ -206,7 +206,7 @@ async def test_purge_stops_a_blob_that_is_on_its_way(store: FilesystemStore, sto
 
 async def test_files_that_a_crash_has_left_expire(store: FilesystemStore) -> None:
     directory = store.directory.parent / "downloads"
-    downloads = FilesystemDownloads.open(directory, store, incarnation="1")
+    downloads = FilesystemDownloads(directory, store, incarnation="1")
     (copy,) = BatchingSource().copies(1)
     downloads._begin_whole(copy.digest, copy.size_bytes).release()
     assert await downloads.remove_expired(3600) == 0
@@ -215,7 +215,7 @@ async def test_files_that_a_crash_has_left_expire(store: FilesystemStore) -> Non
 
 
 async def test_purge_fails_while_a_small_blob_is_being_stored(store: FilesystemStore) -> None:
-    downloads = FilesystemDownloads.open(store.directory.parent / "downloads", store, incarnation="1")
+    downloads = FilesystemDownloads(store.directory.parent / "downloads", store, incarnation="1")
 
     def purge(digest: Digest) -> bool:
         with pytest.raises(StoreFailed, match="still being downloaded"):

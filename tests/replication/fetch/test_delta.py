@@ -82,7 +82,7 @@ class Region:
         self.source = ChunkingSource()
         self.source.open.set()
         self.source.may_list.set()
-        self.downloads = FilesystemDownloads.open(store.directory.parent / "downloads", store, incarnation="1")
+        self.downloads = FilesystemDownloads(store.directory.parent / "downloads", store, incarnation="1")
         self.bases = [numbered_digest(1)]  # The store lacks this one.
         self.context = DeltaContext(self.source, store, BandwidthLimiter(), self._find_bases, min)
 

@@ -61,7 +61,7 @@ async def test_repair_switches_away_from_slow_source(tmp_path: Path) -> None:
     transfer._limiter.link_of(EU).size_bytes = 2 * MIN_REQUEST_BYTES
     with closing(store):
         async with asyncio.timeout(60):
-            await transfer.run(store, FilesystemDownloads.open(tmp_path / "downloads", store, incarnation="1"))
+            await transfer.run(store, FilesystemDownloads(tmp_path / "downloads", store, incarnation="1"))
     assert transfer.verified
     assert AP in transfer.used_sources
 
@@ -96,7 +96,7 @@ async def test_traffic_without_a_bandwidth_limit_uses_the_limit_of_its_link(stor
     transfer = Transfer(request, source, limiter=bandwidth_limiter(*limits))
     if case == "on demand":
         transfer.subscribe(0, 8 * MIB)
-    await transfer.run(store, FilesystemDownloads.open(store.directory.parent / "downloads", store, incarnation="1"))
+    await transfer.run(store, FilesystemDownloads(store.directory.parent / "downloads", store, incarnation="1"))
     assert transfer.verified
     assert source.requests[0] == (MIB if limits else FIRST_BYTES // 8)  # The blob has eight spans.
 

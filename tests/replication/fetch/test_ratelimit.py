@@ -229,7 +229,7 @@ async def test_large_spans_are_requested_in_slices(tmp_path: Path, monkeypatch: 
             limiter=bandwidth_limiter(BandwidthLimit(bytes_per_second=16 * MIB)),
         )
         started_at = clock.monotonic()
-        await transfer.run(store, FilesystemDownloads.open(tmp_path / "downloads", store, incarnation="1"))
+        await transfer.run(store, FilesystemDownloads(tmp_path / "downloads", store, incarnation="1"))
     assert transfer.verified
     assert source.requests == [MIB] * 8
     assert clock.monotonic() - started_at > 0.3

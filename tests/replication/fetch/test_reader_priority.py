@@ -63,7 +63,7 @@ def blob_request() -> BlobRequest:
 
 @pytest.mark.parametrize("length", [1000, len(CONTENT) - 43 * MIB])
 async def test_part_needed_by_reader_is_requested_first(tmp_path: Path, store: FilesystemStore, length: int) -> None:
-    downloads = FilesystemDownloads.open(tmp_path / "downloads", store, incarnation="1")
+    downloads = FilesystemDownloads(tmp_path / "downloads", store, incarnation="1")
     source = HangingSource()
     async with Fetcher(source, store, downloads, observe=lambda _: None) as fetcher:
         subscription = fetcher.subscribe(blob_request(), 43 * MIB, 43 * MIB + length)
@@ -73,7 +73,7 @@ async def test_part_needed_by_reader_is_requested_first(tmp_path: Path, store: F
 
 
 async def test_discarding_part_digests_drops_out_of_order_spans(tmp_path: Path, store: FilesystemStore) -> None:
-    downloads = FilesystemDownloads.open(tmp_path / "downloads", store, incarnation="1")
+    downloads = FilesystemDownloads(tmp_path / "downloads", store, incarnation="1")
     blob = blob_request()
     download = await downloads.open_download(blob.digest, blob.size_bytes, blob.parts)
     download.split(MIB)

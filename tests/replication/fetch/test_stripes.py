@@ -66,7 +66,7 @@ class DistantSource(GatedSource):
 async def striping_fetcher(
     store: FilesystemStore, source: DistantSource, limiter: BandwidthLimiter | None = None
 ) -> AsyncIterator[Fetcher]:
-    downloads = FilesystemDownloads.open(store.directory.parent / "downloads", store, incarnation="1")
+    downloads = FilesystemDownloads(store.directory.parent / "downloads", store, incarnation="1")
     fetcher = Fetcher(
         source, store, downloads, observe=lambda _: None, limiter=limiter, max_stripes=lambda _: MAX_STRIPES
     )

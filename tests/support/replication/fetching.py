@@ -149,7 +149,7 @@ async def running_fetcher(
 ) -> AsyncIterator[tuple[Fetcher, list[TransferRecord]]]:
     """Yield a fetcher, and the list to which it appends a record of each finished transfer."""
     records: list[TransferRecord] = []
-    downloads = FilesystemDownloads.open(
+    downloads = FilesystemDownloads(
         store.directory.parent / "downloads", store, incarnation="1", check_allowed=check_allowed
     )
     fetcher = Fetcher(

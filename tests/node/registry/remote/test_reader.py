@@ -82,7 +82,7 @@ async def open_reader(
     blob_request = BlobRequest(Digest.parse(digest_of(content)), SIZE, ())
     with closing(FilesystemStore.at(blobs, store_id=STORE_ID, min_free_bytes=0)) as store:
         replicator = ScriptedReplicator(store, directory / "downloads", content)
-        downloads = FilesystemDownloads.open(directory / "downloads", store, incarnation="test")
+        downloads = FilesystemDownloads(directory / "downloads", store, incarnation="test")
         server = serve_calls(replicator, directory / "socket")
         async with asyncio.timeout(TIMEOUT_SECONDS), server:
             client = ReplicatorClient(directory / "socket")

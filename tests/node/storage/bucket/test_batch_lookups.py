@@ -34,6 +34,6 @@ async def test_batch_does_not_wait_for_one_lookup_after_another(
     s3 = Mock(wait=asyncio.run, settings=Mock(prefix="", part_bytes=5 * 1024 * 1024))
     store = s3_store.BucketStore(tmp_path, s3, store_id=StoreId("a" * 32), node_id="eu-1", min_free_bytes=0)
     with closing(store):
-        downloads = FilesystemDownloads.open(tmp_path / "downloads", store, incarnation="1")
+        downloads = FilesystemDownloads(tmp_path / "downloads", store, incarnation="1")
         assert await downloads.find_missing(dict.fromkeys((present, other_size, *absent), 1)) == {other_size, *absent}
     assert lookups["peak"] == s3_store.MAX_CONCURRENT_LOOKUPS

@@ -142,7 +142,7 @@ async def test_purge_deletes_every_file_before_it_reports_success(repo: Repo) ->
     digest = Digest.parse(SECRET)
     assert store.quarantine(digest, store.path(digest).stat().st_ino)
     await repo.api.node.push_blob("team/app", b"layer secret")
-    downloads = FilesystemDownloads.open(data_dir / "downloads", store, incarnation="first start")
+    downloads = FilesystemDownloads(data_dir / "downloads", store, incarnation="first start")
     download = await downloads.open_download(digest, len(b"layer secret"))
     await download.write(0, b"layer secre")
 

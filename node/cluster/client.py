@@ -24,8 +24,7 @@ from node.schemas.replication import MAX_DIGESTS, BlobPresence, DigestsRequest, 
 from replication.peers.directory import PeerError, PeerProtocolError, PeerUnreachable
 from replication.peers.messages import PeerRequest, PeerRequester
 from replication.placement.planner import ClusterMember, Layout
-
-REQUEST_TIMEOUT_SECONDS = 4.0  # Many clients time out after 5 s in total.
+from replication.timing import RESPONSE_SECONDS
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,7 +182,7 @@ async def call_member[Q: msgspec.Struct, R: MemberReply](
     peers: PeerRequester, member: str, call: PeerCall[Any, Q, R], request: Q
 ) -> R:
     """Send a request to another member and return its reply. Raises PeerError."""
-    seconds = REQUEST_TIMEOUT_SECONDS + call.processing_seconds(request)
+    seconds = RESPONSE_SECONDS + call.processing_seconds(request)
     headers = [("content-type", "application/json")]
     post = PeerRequest("POST", call.path, seconds + MAX_DELAY_SECONDS, headers, msgspec.json.encode(request))
     try:

@@ -32,8 +32,8 @@ from node.runtime import threads
 from node.storage.base import NodeStore
 from node.storage.filesystem import SHARD_PREFIXES, SHARDS, FilesystemStore
 from replication.stores import StoreFailed, StoreUnavailable
+from replication.timing import FULL_SCAN_SECONDS
 
-FULL_LISTING_SECONDS = 86400.0  # Even an unchanged disk is listed this often, because damage changes no timestamp.
 PAUSE_SECONDS_PER_BLOB = 0.012  # This keeps the listing of a busy disk below 0.2% of a core.
 LOSS_CHECK_BLOBS = 1000  # The newest blobs, among which a `LossCheck` looks for one that its store has.
 MAX_CHANGED_BLOBS = 10_000  # More changes affect nearly every shard, so they are not read one by one.
@@ -171,7 +171,7 @@ class StoreListing:
     async def _list_changed_directories(self, disk: FilesystemStore, read_local: LocalReader) -> None:
         if clock.monotonic() >= self._expires_at:
             self._cursor = None
-            self._expires_at = clock.monotonic() + FULL_LISTING_SECONDS
+            self._expires_at = clock.monotonic() + FULL_SCAN_SECONDS
 
         started_ms = clock.wall_ms()
         # Both positions are read first, so that the next call sees every change that happens during this one.

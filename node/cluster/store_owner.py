@@ -30,10 +30,10 @@ from node.runtime.identity import ADOPT_STORE_FILE, STORE_REFUSAL_FILE
 from node.storage.base import NodeStore, StoreRecord
 from node.storage.protection import protect_blobs
 from replication.stores import StoreError
+from replication.timing import RECHECK_SECONDS
 
-POLL_SECONDS = 0.2  # The pause between checks of the files that adopt or refuse a store, while it is refused.
 INSPECT_SECONDS = 3.0  # The pause between reads of the store, which may cost money.
-RECHECK_SECONDS = 300.0  # The pause between checks that no other cluster has taken over an accepted store.
+TAKEOVER_CHECK_SECONDS = 300.0  # The pause between checks that no other cluster has taken over an accepted store.
 UNCONFIRMED = "this node has not confirmed yet that its blob store belongs to this cluster"
 FOREIGN = "the blob store of this node belongs to another cluster: run `meridian doctor` on the node"
 
@@ -135,7 +135,7 @@ class StoreGuard:
             return
         while True:
             await self.inspect()
-            await asyncio.sleep(POLL_SECONDS if self.refusal() else INSPECT_SECONDS)
+            await asyncio.sleep(RECHECK_SECONDS if self.refusal() else INSPECT_SECONDS)
 
     def report(self) -> None:
         """Publish a refusal, or its end, in the log and in the file that `meridian doctor` reads."""
@@ -192,7 +192,7 @@ class StoreGuard:
             remove_file(self._config.data / ADOPT_STORE_FILE)
         self.is_bound.set()
         # Two clusters may have written the record at once, so a write is read back soon.
-        return RECHECK_SECONDS if previous == cluster else INSPECT_SECONDS
+        return TAKEOVER_CHECK_SECONDS if previous == cluster else INSPECT_SECONDS
 
     def _is_own(self, facts: _LogFacts) -> bool:
         if facts.cluster is None:

@@ -57,6 +57,7 @@ from replication.placement.backlog import PlannedFetch
 from replication.placement.scan import PolicyScan, is_denied
 from replication.reports import PullStatsReport, ReplicatorReport
 from replication.stores import BlobNotFound
+from replication.timing import RECHECK_SECONDS, STALL_SECONDS
 
 REQUESTED_FETCH = TransferReason(TransferCause.WARMING)
 MAX_CONCURRENT_CONFIRMS = 4
@@ -68,8 +69,6 @@ MAX_PLAN_BLOBS = 250_000
 STREAM_CHUNK_BYTES = 1024 * 1024
 MAX_REQUEST_READS = 4  # Queries in threads on behalf of requests. The shares take turns.
 READER_IDLE_SECONDS = 60.0  # Database readers are closed if no query has run for this long.
-FETCH_POLL_SECONDS = 0.2
-FETCH_STALL_SECONDS = 10.0
 STANDALONE_REASON = "this node is not a member of a cluster"
 UNRESPONSIVE_REASON = "the member's replicator is not responding"
 
@@ -375,7 +374,7 @@ class ThisMember:
         The bytes count as an internal read of `repository`.
 
         Raises:
-            BlobNotFound: nothing has arrived for FETCH_STALL_SECONDS, or a blob cannot be fetched to this region.
+            BlobNotFound: nothing has arrived for STALL_SECONDS, or a blob cannot be fetched to this region.
         """
         progress = (-1, 0)
         deadline = 0.0
@@ -391,12 +390,12 @@ class ThisMember:
             current = (len(missing), sum(transfer.received_bytes for transfer in transfers))
             if current != progress:
                 progress = current
-                deadline = clock.monotonic() + FETCH_STALL_SECONDS
+                deadline = clock.monotonic() + STALL_SECONDS
 
             reply = await self.request_fetch(missing, TransferReason(TransferCause.INTERNAL_READ, repository))
             if clock.monotonic() > deadline or reply.unknown or reply.denied or not self.replicator:
                 raise BlobNotFound(f"blob {missing[0]} could not be fetched to member {self.member}")
-            await asyncio.sleep(FETCH_POLL_SECONDS)
+            await asyncio.sleep(RECHECK_SECONDS)
 
     def has_cluster_version(self, version: int) -> bool:
         """Return whether the local state has reached a cluster version. It has the errors of `read_local`."""

@@ -41,8 +41,8 @@ from replication.peers.directory import PeerError
 from replication.placement.eviction import CachedBlob, bytes_to_evict, is_evictable, least_recently_read
 from replication.placement.scan import PolicyScan
 from replication.stores import StoreError, StoreFailed
+from replication.timing import SCAN_SECONDS
 
-SCAN_INTERVAL_SECONDS = 60.0  # The time between two scans, or the duration of a scan if that is longer.
 SPACE_CHECK_SECONDS = 5.0  # The time between two checks of the free space, while no scan is needed.
 MIN_AGE_SECONDS = 1200.0  # By this age, even a very slow push that found its blob here has recorded that in the log.
 MAX_CANDIDATES = 10_000  # Per scan.
@@ -92,7 +92,7 @@ class CacheEvictor:
             started_at = clock.monotonic()
             await self._run_round(read_local)
             settings = await read_local(current_settings)
-            await asyncio.sleep(max(settings.capped_by_grace(SCAN_INTERVAL_SECONDS), clock.monotonic() - started_at))
+            await asyncio.sleep(max(settings.capped_by_grace(SCAN_SECONDS), clock.monotonic() - started_at))
 
     async def record_reads(self, digests: Sequence[Digest]) -> None:
         """Update the last read time of blobs that clients have read recently, the most recent one last."""

@@ -34,10 +34,9 @@ from replication.peers.directory import PeerDirectory, PeerError, PeerProtocolEr
 from replication.peers.inventory import INVENTORY_PATH, LONG_POLL_SECONDS, CacheIndex, InventoryPage
 from replication.peers.messages import PeerRequest
 from replication.stores import StoreError
+from replication.timing import TICK_SECONDS, UPDATE_SECONDS
 
-POLL_SECONDS = 1.0  # The shortest time between the starts of two requests to a member, unless more pages follow.
 POLLS_PER_INTERVAL = 2  # With more peers than this, each is polled less often, so a node's request rate stays the same.
-NEXT_PAGE_SECONDS = 0.02  # The delay before the next page, when more pages are available.
 MAX_BACKOFF_SECONDS = 8.0  # The longest backoff for a member that is unreachable or sends invalid pages.
 RESPONSE_TIMEOUT_SECONDS = LONG_POLL_SECONDS + 3.0
 
@@ -79,7 +78,7 @@ async def run_gossip(
 
 async def _open_with_retry(file: Path, blobs: NodeStore, worker: ThreadPoolExecutor) -> InventoryIndex:
     """Open the inventory database, retrying with backoff. Only the first failure is logged."""
-    backoff = Backoff(POLL_SECONDS, MAX_BACKOFF_SECONDS)
+    backoff = Backoff(TICK_SECONDS, MAX_BACKOFF_SECONDS)
     while True:
         try:
             return await threads.acquire(
@@ -143,7 +142,7 @@ class InventoryIndex(CacheIndex):
 
     async def poll_member(self, member: str, peers: PeerClient) -> None:
         """Poll the member's inventory until cancelled."""
-        backoff = Backoff(2 * POLL_SECONDS, MAX_BACKOFF_SECONDS)
+        backoff = Backoff(2 * TICK_SECONDS, MAX_BACKOFF_SECONDS)
         gauge = metrics.PEER_CACHED_BLOBS.labels(member)
         last_error = ""
         count = partial(self._inventory.count, member)
@@ -155,8 +154,8 @@ class InventoryIndex(CacheIndex):
                 page = await self._fetch_changes(member, peers)
                 gauge.set(await self._run(count))
                 factor = max(1, len(peers.directory.members) / POLLS_PER_INTERVAL)
-                due_at = started_at + POLL_SECONDS * factor
-                delay = NEXT_PAGE_SECONDS if page and page.more else max(0.0, due_at - clock.monotonic())
+                due_at = started_at + TICK_SECONDS * factor
+                delay = UPDATE_SECONDS if page and page.more else max(0.0, due_at - clock.monotonic())
                 backoff.reset()
                 last_error = ""
             except (PeerError, sqlite.Error) as error:

@@ -21,9 +21,9 @@ from consensus.system import clock, sqlite
 from node.runtime import threads
 from replication.fetch.outcomes import TransferRecord
 from replication.peers.messages import CAUSES_FOR_PULLS, TransferCause, TransferReason
+from replication.timing import RECHECK_SECONDS
 
 USAGE_FILE = "usage.sqlite"
-FLUSH_SECONDS = 0.2
 MAX_BUFFERED = 20_000  # Transfers, and reads. The buffers fill only while the file cannot be written.
 MAX_TRANSFERS = 1_000_000  # A blob that is not pulled before this many others have arrived counts as never pulled.
 KEEP_READS_MS = DAY_MS  # For the other members of the region, and for transfers that are still running.
@@ -164,7 +164,7 @@ class IncomingRecorder:
         """Write the records shortly after they are made, until cancelled."""
         while True:
             await self._has_work.wait()
-            await asyncio.sleep(FLUSH_SECONDS)
+            await asyncio.sleep(RECHECK_SECONDS)
             self._has_work.clear()
             await threads.run(self._writer, self._flush)
 

@@ -47,9 +47,8 @@ from replication.placement.rules import RegionRequirement
 from replication.placement.scan import PolicyScan, ScanCursor, build_blob_request
 from replication.placement.slo import SloTracker
 from replication.reports import BacklogReport
+from replication.timing import FULL_SCAN_SECONDS, TICK_SECONDS
 
-POLL_SECONDS = 1.0  # The time between steps under a policy, whose deadlines, retries and prefetches depend on the time.
-RESCAN_SECONDS = 86400.0  # The time between two full scans.
 POLICY_CHANGE_RESCAN_SECONDS = 120.0  # Deletions that were in progress at a change of the policy have finished by then.
 MIN_READY_BYTES = 16 * 1024 * 1024  # Small blobs are planned in larger numbers, to last until the next step.
 
@@ -174,7 +173,7 @@ class PlacementController:
             placement = await read_local(partial(placement_policy, member=self._member))
             if placement.version != self._cursor.version:
                 self._step_needed.set()
-            await changes.wait(POLL_SECONDS if active.policy.limits else math.inf)  # Limits depend on the time of day.
+            await changes.wait(TICK_SECONDS if active.policy.limits else math.inf)  # Limits depend on the time of day.
 
     async def _plan_loop(self, on_work: Callable[[], None], read_local: LocalReader) -> None:
         while True:
@@ -222,7 +221,7 @@ class PlacementController:
         min_seconds = pace.PLACEMENT_STEP.pause_after(clock.monotonic() - started_at)
         if not is_finished:
             return min_seconds, min_seconds
-        return min_seconds, POLL_SECONDS if result.policy.rules or result.policy.prefetch else FALLBACK_SECONDS
+        return min_seconds, TICK_SECONDS if result.policy.rules or result.policy.prefetch else FALLBACK_SECONDS
 
     def _adopt_policy(self, policy: ReplicationPolicy) -> None:
         """Discard everything that was planned under the previous policy."""
@@ -233,7 +232,7 @@ class PlacementController:
         self._ready.clear()
         self._is_scanned = False
         is_start = not self._scanned_until_ms
-        self._rescan_at = clock.monotonic() + (RESCAN_SECONDS if is_start else POLICY_CHANGE_RESCAN_SECONDS)
+        self._rescan_at = clock.monotonic() + (FULL_SCAN_SECONDS if is_start else POLICY_CHANGE_RESCAN_SECONDS)
         self._slo_tracker.set_policy(policy)
         self._estimator.reset()
 
@@ -286,7 +285,7 @@ class PlacementController:
         is_due = is_finished and now >= self._rescan_at
         self._is_scanned = (self._is_scanned or is_finished) and not needs_rescan
         if is_due:
-            self._rescan_at = now + RESCAN_SECONDS
+            self._rescan_at = now + FULL_SCAN_SECONDS
         if is_due or needs_rescan:
             self._rescan_requested = False
             self._cursor = ScanCursor(self._cursor.version, self._cursor.newest, self._cursor.newest)

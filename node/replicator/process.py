@@ -63,9 +63,8 @@ from replication.fetch.ratelimit import BandwidthLimiter
 from replication.peers.client import PeerClient
 from replication.reports import MemberReport, ReplicatorReport
 from replication.stores import DownloadStore, StoreError
+from replication.timing import SCAN_SECONDS, TICK_SECONDS
 
-POLL_SECONDS = 1.0
-CLEANUP_SECONDS = 60.0
 IDLE_SECONDS = 3600.0  # A partial download that has been unused for this long is removed.
 
 log = logging.getLogger("node.replicator")
@@ -230,7 +229,7 @@ async def _maintenance_loop(fetcher: Fetcher, downloads: DownloadStore, follower
         metrics.MISSES.inc(misses - previous_misses)
         metrics.FETCHES_IN_PROGRESS.set(fetcher.status.transfers)
 
-        if clock.monotonic() - cleaned_at >= CLEANUP_SECONDS:
+        if clock.monotonic() - cleaned_at >= SCAN_SECONDS:
             cleaned_at = clock.monotonic()
             try:
                 removed = await downloads.remove_expired(IDLE_SECONDS)
@@ -239,7 +238,7 @@ async def _maintenance_loop(fetcher: Fetcher, downloads: DownloadStore, follower
                     log.info("downloads_expired", extra={"downloads": removed})
             except StoreError as error:
                 log.warning("maintenance_failed", extra={"reason": str(error)})
-        await asyncio.sleep(POLL_SECONDS)
+        await asyncio.sleep(TICK_SECONDS)
 
 
 async def serve(spec: ProcessSpec) -> None:

@@ -26,10 +26,9 @@ from replication.peers.inventory import CacheIndex
 from replication.peers.messages import TransferCause, TransferReason
 from replication.placement.scan import build_blob_request, is_allowed
 from replication.reports import MAX_LOST_DIGESTS, RepairReport
+from replication.timing import RETRY_SECONDS, SCAN_SECONDS
 
 STARTUP_DELAY_SECONDS = 5.0  # Gives the other members time to advertise their cached blobs.
-SCAN_INTERVAL_SECONDS = 60.0  # The minimum time between two scans of the recorded blobs.
-FAILURE_DELAY_SECONDS = 0.1  # The delay after a failed repair, which limits the rate of its log messages.
 QUEUE_SIZE = 64  # Blobs that are waiting to be fetched.
 
 log = logging.getLogger(__name__)
@@ -67,7 +66,7 @@ class Repairer:
         if digest in self._in_flight:
             self._in_flight.remove(digest)
             self._repaired += stored
-            self._delay = FAILURE_DELAY_SECONDS if tried and not stored else 0.0
+            self._delay = RETRY_SECONDS if tried and not stored else 0.0
 
     async def run(self, on_work: Callable[[], None], read_local: LocalReader) -> None:
         """Scan for missing blobs until cancelled. `on_work` is called when there are blobs to fetch."""
@@ -75,7 +74,7 @@ class Repairer:
         while True:
             is_maintainer = await self._blobs.is_maintainer()
             working_seconds = await self._scan(on_work, read_local) if is_maintainer else 0.0
-            await asyncio.sleep(max(SCAN_INTERVAL_SECONDS, pace.REPAIR_SCAN.pause_after(working_seconds)))
+            await asyncio.sleep(max(SCAN_SECONDS, pace.REPAIR_SCAN.pause_after(working_seconds)))
 
     async def _scan(self, on_work: Callable[[], None], read_local: LocalReader) -> float:
         """Queue the missing blobs, update the report, and return the working time in seconds.

@@ -36,10 +36,10 @@ from replication.fetch.fetcher import Fetcher, FetcherStatus
 from replication.fetch.sources import BlobRequest, Priority, ReplicatorUnavailable, TransferError, message_batches
 from replication.peers.messages import RemoteUpload
 from replication.reports import PullStatsReport, ReplicatorReport
+from replication.timing import TICK_SECONDS
 
 CONNECT_TIMEOUT_SECONDS = 6.0  # Long enough for a crashed replicator to be restarted.
 SILENCE_SECONDS = 15.0  # After this silence, the subscriptions that the replicator has answered fail too.
-UNLIMITED_CACHE_SECONDS = 1.0  # How long not to ask for bandwidth after finding no limit or getting no response.
 UNRESPONSIVE_SECONDS = 3.5  # After this silence, the replicator is considered hung or dead.
 _NO_RESPONSE = "the replicator process is not responding; retry shortly"
 MAX_PREFETCH_BLOBS = 256  # Per call.
@@ -223,7 +223,7 @@ class ReplicatorClient:
         acquiring = self._first(ReplicatorService.acquire_bandwidth.request(store, count), wait_for_server=False)
         is_limited = await first_result(acquiring, self.until_unresponsive())
         if not is_limited:
-            self._unlimited_until[store] = clock.monotonic() + UNLIMITED_CACHE_SECONDS
+            self._unlimited_until[store] = clock.monotonic() + TICK_SECONDS
 
     async def until_inventory_changed(self, sequence: int) -> None:
         """Wait until this node's inventory has a change after `sequence`, or the replicator is not running."""

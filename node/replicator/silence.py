@@ -8,7 +8,8 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any
 
-CHECK_INTERVAL_SECONDS = 1.0
+from replication.timing import TICK_SECONDS
+
 # Each waiting call extends the limits. It makes the process slower, and would make a fallback more expensive.
 SECONDS_PER_CALL = 0.05
 MAX_EXTRA_SECONDS = 10.0
@@ -55,7 +56,7 @@ class SilenceTimer:
         self._ping_task = None
 
     def _schedule_check(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(CHECK_INTERVAL_SECONDS, self._check)
+        self._timer = asyncio.get_running_loop().call_later(TICK_SECONDS, self._check)
 
     def _check(self) -> None:
         calls = sum(map(len, self._timeouts.values()))
@@ -68,7 +69,7 @@ class SilenceTimer:
             self._silent_seconds = 0.0
             return
 
-        self._silent_seconds += CHECK_INTERVAL_SECONDS
+        self._silent_seconds += TICK_SECONDS
         if self._ping_task is None or self._ping_task.done():
             self._ping_task = asyncio.create_task(self._ping())
 

@@ -9,6 +9,7 @@ import os
 import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
+from itertools import takewhile
 from pathlib import Path
 
 from consensus.model.names import Digest
@@ -235,7 +236,8 @@ class LockedDownload:
         """Return how many leading parts of an upload of this incarnation have the digests of the blob's parts."""
         if upload_state is None or upload_state.incarnation != self._incarnation or self._part_digests is None:
             return 0
-        return len(os.path.commonprefix([upload_state.parts or b"", self._part_digests.parts])) // PART_DIGEST_BYTES
+        pairs = zip(upload_state.parts or b"", self._part_digests.parts, strict=False)
+        return sum(takewhile(bool, (first == second for first, second in pairs))) // PART_DIGEST_BYTES
 
     def _import_progress(self, upload_state: UploadState) -> None:
         """Mark the upload's bytes as received, as far as they match. It has hashed all parts but the last one."""

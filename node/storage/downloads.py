@@ -147,8 +147,8 @@ class FilesystemDownloads:
     ) -> None:
         """Open the downloads in `directory`, creating it if necessary. This blocks, and raises StoreError.
 
-        `incarnation` means the same as in `FilesystemUploads.open`. A download takes over the beginning of its blob from
-        a followed upload in `uploads`. `check_allowed` raises StoreError for a blob that must not be stored here, also
+        `incarnation` means the same as in `FilesystemUploads.open`. A download takes over the start of its blob from
+        an upload in `uploads`. `check_allowed` raises StoreError for a blob that must not be stored here, also
         while its download runs. Downloads for the cache leave `push_room_bytes` free above the store's minimum.
         """
         store.prepare_staging(directory, "downloads")

@@ -31,6 +31,7 @@ from replication.fetch.sources import BlobRequest, Priority
 from replication.peers.directory import PeerError, PeerProtocolError
 from replication.peers.messages import MAX_LISTED_RANGES, RangeResponse, TransferCause, TransferReason
 from replication.stores import BlobNotFound, BlobReader, BlobStore, StoreError, StoreFailed
+from replication.timing import RESPONSE_SECONDS
 
 MIN_BLOB_BYTES = 4 * 1024 * 1024 + 1  # A smaller blob arrives in about the time that its chunk list would take.
 MAX_BLOB_BYTES = 256 * 1024**3  # This bounds the memory for chunk lists.
@@ -38,7 +39,6 @@ MAX_UNSAMPLED_BYTES = 128 * 1024 * 1024  # Up to this size, the whole list costs
 SAMPLE_CHUNKS = 16  # In each range of a sample.
 MIN_SHARED_FRACTION = 0.05  # Of the sample and of the blob.
 MAX_WAIT_SECONDS = 60.0
-BASE_READ_SECONDS = 4.0  # Shorter than the time after which the scheduler takes a request's source for stalled.
 BASE_READ_BYTES = 1024 * 1024
 MAX_FAILED_BLOBS = 1024
 
@@ -257,10 +257,10 @@ class _BaseReader:
 
 async def _in_time[T](reading: Awaitable[T]) -> T:
     try:
-        async with asyncio.timeout(BASE_READ_SECONDS):
+        async with asyncio.timeout(RESPONSE_SECONDS):
             return await reading
     except TimeoutError:
-        raise StoreFailed(f"the base could not be read within {BASE_READ_SECONDS:.0f} s") from None
+        raise StoreFailed(f"the base could not be read within {RESPONSE_SECONDS:.0f} s") from None
 
 
 def _is_eligible(request: BlobRequest) -> bool:

@@ -9,12 +9,11 @@ from consensus.system import clock
 from replication.fetch.sources import TransferError
 from replication.peers.directory import PeerError
 from replication.stores import Download, StoreError
+from replication.timing import RECHECK_SECONDS, UPDATE_SECONDS
 
-UPDATE_INTERVAL_SECONDS = 0.02  # The minimum time between two updates to one reader.
 UPDATE_INTERVAL_PER_READER_SECONDS = 0.0002  # Added for each reader, so that the total update rate stays bounded.
 MAX_NEEDED_OFFSETS = 64
 COALESCE_BYTES = 256 * 1024
-COALESCE_SECONDS = 0.25
 
 
 class TransferProgress:
@@ -91,7 +90,7 @@ class TransferProgress:
                     continue
                 yield b"".join((buffer, chunk)) if buffer else chunk
                 buffer = bytearray()
-                flush_at = clock.monotonic() + COALESCE_SECONDS
+                flush_at = clock.monotonic() + RECHECK_SECONDS
         except PeerError:
             if buffer:
                 yield bytes(buffer)
@@ -137,7 +136,7 @@ class RangeSubscription:
                     return
                 if should_throttle:
                     readers = len(transfer.subscriptions)
-                    await asyncio.sleep(UPDATE_INTERVAL_SECONDS + UPDATE_INTERVAL_PER_READER_SECONDS * readers)
+                    await asyncio.sleep(UPDATE_SECONDS + UPDATE_INTERVAL_PER_READER_SECONDS * readers)
                 continue
 
             if transfer.failure:

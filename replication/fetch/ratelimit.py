@@ -24,12 +24,12 @@ from consensus.system import clock
 from consensus.system.timeouts import wait_for_event
 from replication.fetch.sources import Priority
 from replication.peers.link import LinkLimit
+from replication.timing import UPDATE_SECONDS
 
 SLICES_PER_SECOND = 16  # Each second has at least this many slices, and at most twice as many.
 UNLIMITED = 1 << 62
 BORROW_SECONDS = 0.1  # How far readers may borrow bandwidth in advance. Longer than one slice takes.
 CATCH_UP_SECONDS = 0.05  # How much lost time a bucket makes up for after the event loop was busy.
-POLL_SECONDS = 0.05  # How often waiters are checked for a priority change or cancellation.
 MAX_OVERTAKEN_FACTOR = 32  # A multiple of the waiter's own size, so starved traffic gets about 3%.
 # Covers most of the header and TLS overhead, so that a limit is accurate to within 3% whether it is measured in blob
 # bytes or on the wire.
@@ -107,7 +107,7 @@ class Bucket:
             borrow_seconds = BORROW_SECONDS if is_starved or waiter.consumer.priority is Priority.ON_DEMAND else 0.0
             if self._free_at > now + borrow_seconds:
                 self._wakeup.clear()  # A new waiter may be more urgent.
-                await wait_for_event(self._wakeup, min(self._free_at - borrow_seconds - now, POLL_SECONDS))
+                await wait_for_event(self._wakeup, min(self._free_at - borrow_seconds - now, UPDATE_SECONDS))
                 continue
 
             cost_seconds = waiter.count * OVERHEAD / self._bytes_per_second

@@ -30,6 +30,7 @@ from consensus.model.names import StoreId
 from consensus.system.backoff import backoff_seconds
 from replication.peers.directory import NEAR_SECONDS, PeerBlobNotFound, PeerBusy, PeerError, PeerProtocolError
 from replication.pieces import Pieces
+from replication.timing import RETRY_SECONDS, STALL_SECONDS, TICK_SECONDS
 
 MAX_REQUESTS = 16  # With fewer, a high-latency link fills more slowly and each lost packet costs more throughput.
 NEAR_REQUESTS = 4  # Enough when the nearest source is within NEAR_SECONDS, and uses less memory.
@@ -40,9 +41,6 @@ REQUESTS_PER_SOURCE = 8  # Requests in flight to one source before the next near
 
 MAX_FAILURES = 2
 FAILURE_RESET_BYTES = 64 * 1024  # A source's failure count is reset after it delivers this many bytes.
-BACKOFF_SECONDS = 0.1  # The backoff after a failure. It doubles with each consecutive failure.
-MAX_BACKOFF_SECONDS = 1.0
-RETRY_BUDGET_SECONDS = 10.0  # The longest time for which failing sources are retried after data last arrived.
 MAX_BUSY_SECONDS = 120.0  # The same for a busy source.
 
 SILENCE_SECONDS = 1.0  # A request that receives nothing for this long is hedged.
@@ -55,7 +53,6 @@ TAIL_SWITCH_SECONDS = 5.0
 TAIL_RATE_FRACTION = 0.5
 TAIL_MIN_SECONDS = 1.0  # TAIL_RATE_FRACTION applies only to requests that need longer than this to finish.
 FIRST_BYTE_SECONDS = 5.0  # A request that has received no byte after this time is cancelled.
-STALL_SECONDS = 10.0  # A request's stall budget after its first byte, and also the budget's maximum.
 STALL_RATE = 1024.0  # The number of bytes that extend a budget by one second.
 MAX_QUEUEING_SECONDS = 30.0  # The largest extension of these timeouts for a request that may be queued behind others.
 
@@ -285,7 +282,7 @@ class RangeScheduler:
             # Count one failure only, even if it ends several requests.
             state.failures += 1
             state.failed_at = now
-            state.backoff_until = now + backoff_seconds(state.failures, BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
+            state.backoff_until = now + backoff_seconds(state.failures, RETRY_SECONDS, TICK_SECONDS)
             state.bytes_since_failure = 0
             if cause is not FailureCause.BUSY:
                 state.busy_since = None
@@ -396,7 +393,7 @@ class RangeScheduler:
 
     def _extend_retry_budget(self, count: int, now: float) -> None:
         """Extend the retry budget for `count` received bytes. The first bytes grant the full budget."""
-        max_deadline = now + RETRY_BUDGET_SECONDS
+        max_deadline = now + STALL_SECONDS
         if self._retry_deadline is None:
             self._retry_deadline = max_deadline
         else:

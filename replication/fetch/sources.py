@@ -25,8 +25,8 @@ from consensus.system.backoff import backoff_seconds
 from replication.fetch.verify import PartDigests
 from replication.peers.directory import PeerProtocolError
 from replication.peers.messages import NO_REASON, RangeResponse, TransferReason
+from replication.timing import RECHECK_SECONDS
 
-LOOKUP_SECONDS = 0.25  # The time between the first two lookups of a blob's advertised sources. It then doubles.
 MAX_LOOKUP_SECONDS = 2.0
 MAX_MESSAGE_PARTS_BYTES = 256 * 1024
 
@@ -61,7 +61,7 @@ class AdvertisedSources:
         if not exhausted and now < self._next_lookup_at:
             return ()
         self._lookups += 1
-        self._next_lookup_at = now + backoff_seconds(self._lookups, LOOKUP_SECONDS, MAX_LOOKUP_SECONDS)
+        self._next_lookup_at = now + backoff_seconds(self._lookups, RECHECK_SECONDS, MAX_LOOKUP_SECONDS)
         return self._lookup()
 
     def has_timed_out(self, now: float, *, exhausted: bool) -> bool:

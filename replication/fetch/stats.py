@@ -22,8 +22,7 @@ from replication.reports import (
     TotalsReport,
     TransferReport,
 )
-
-MIN_SAMPLE_SECONDS = 0.25
+from replication.timing import RECHECK_SECONDS
 
 
 class _Sample(NamedTuple):
@@ -41,7 +40,7 @@ class RateMeter:
     def sample(self, now: float, total: int) -> None:
         """Record the counter's current value. Samples that are too close together are merged."""
         samples = self._samples
-        if len(samples) > 1 and now - samples[-2].time < MIN_SAMPLE_SECONDS:
+        if len(samples) > 1 and now - samples[-2].time < RECHECK_SECONDS:
             samples.pop()
         samples.append(_Sample(now, total))
         while len(samples) > 2 and now - samples[1].time >= self._window_seconds:

@@ -65,13 +65,13 @@ from replication.stores import (
     StoreError,
     StoreUnavailable,
 )
+from replication.timing import RECHECK_SECONDS
 
 SPAN_BYTES = 1024 * 1024  # The size of a range request to a distant source.
 MAX_SPANS = 4096  # Very large blobs use larger spans to stay within this number.
 HASH_BYTES = 1024 * 1024  # The hash continues as soon as this many contiguous bytes are available.
 MAX_HASH_BYTES = 16 * 1024 * 1024  # In one job.
 MAX_HELD_BACK_BYTES = 64 * 1024 * 1024  # A blob without part digests up to this size is verified before it is read.
-POLL_SECONDS = 0.25  # The time between two checks for slow requests.
 
 
 class _Slice(NamedTuple):
@@ -254,10 +254,10 @@ class Transfer(TransferProgress):
                     scheduler = await self._retry_without_part_digests(download, scheduler)
                     continue
 
-                await wait_for_event(self._wakeup, POLL_SECONDS)
+                await wait_for_event(self._wakeup, RECHECK_SECONDS)
                 self._wakeup.clear()
                 woken_at = clock.monotonic()
-                scheduler.excuse(max(0.0, woken_at - now - POLL_SECONDS), woken_at)
+                scheduler.excuse(max(0.0, woken_at - now - RECHECK_SECONDS), woken_at)
             await hash_task
         finally:
             hash_task.cancel()

@@ -59,15 +59,13 @@ from replication.peers.messages import (
     TransferReason,
 )
 from replication.peers.pool import MAX_HANDSHAKES, PeerConnector, last_connection, round_trips_of
+from replication.timing import LATE_SECONDS, RESPONSE_SECONDS, TICK_SECONDS
 
 MAX_CONNECTIONS = 1024
 MAX_RESPONSE_BYTES = 256 * 1024
 MAX_SIZE_DIGITS = 20
 READ_AHEAD_BYTES = 512 * 1024
-CONNECT_SECONDS = 4.0
-IDENTITY_SECONDS = 3.0
 STALL_SECONDS = 15.0
-UNRESPONSIVE_SECONDS = 4.0  # Shorter than the time after which the fetch scheduler cancels an unanswered request.
 RESPONDING_SECONDS = 2.0  # A member that has sent anything within this time is busy, if another request times out.
 IDLE_SECONDS = 60.0  # Shorter than the server's idle timeout, so that the client closes idle connections first.
 WARM_CONNECTIONS = 4  # Per member.
@@ -76,7 +74,6 @@ MAX_FULLY_PROBED_MEMBERS = 4  # With more, a round uses all of a member's connec
 DISTANT_CONNECTIONS = 32  # Per distant member, for stripes. Fewer in a large cluster.
 MAX_DISTANT_CONNECTIONS = 384  # To all members. Every member applies this limit, so it also bounds those from them.
 REFRESH_SECONDS = 40.0  # The idle time after which those are used again. Leaves one WARM_SECONDS before they expire.
-MEMBER_POLL_SECONDS = 0.5
 PROXIED_SECONDS = 0.05
 REMEMBERED_ROUNDS = 300  # Of probes, which is an hour. A member that was fast in one of them is only busy.
 
@@ -160,7 +157,7 @@ class PeerClient:
         started_at = clock.monotonic()
         with self._translate_errors(member):
             request = self._send(member, "GET", IDENTITY_PATH)
-            async with timeout_in_steps(IDENTITY_SECONDS), request as response:
+            async with timeout_in_steps(LATE_SECONDS), request as response:
                 body = await self._read_body(member, response)
 
         try:
@@ -209,7 +206,7 @@ class PeerClient:
                     raise PeerUnreachable(f"member {member} returned HTTP status {response.status}")
                 yield RangeResponse(_validate_range(response, start, stop), self._chunks(member, response))
         except asyncio.CancelledError:
-            is_late = not responded and clock.monotonic() - started_at >= UNRESPONSIVE_SECONDS
+            is_late = not responded and clock.monotonic() - started_at >= RESPONSE_SECONDS
             if is_late and not self.is_responding(member):
                 self.directory.invalidate(member)
             raise
@@ -358,7 +355,7 @@ class PeerClient:
             due_at = clock.monotonic() + WARM_SECONDS
             unreachable = members.keys() - self._rtt_seconds.keys()
             while (remaining := due_at - clock.monotonic()) > 0 and members == dict(self._addresses):
-                await asyncio.sleep(min(remaining, MEMBER_POLL_SECONDS))
+                await asyncio.sleep(min(remaining, TICK_SECONDS))
                 returned = unreachable & self._rtt_seconds.keys()
                 unreachable -= returned
                 await asyncio.gather(*map(self._warm, returned))
@@ -517,7 +514,7 @@ class PeerClient:
 
 
 def _timeout(stall_seconds: float | None) -> aiohttp.ClientTimeout:
-    return aiohttp.ClientTimeout(connect=CONNECT_SECONDS, sock_connect=CONNECT_SECONDS, sock_read=stall_seconds)
+    return aiohttp.ClientTimeout(connect=RESPONSE_SECONDS, sock_connect=RESPONSE_SECONDS, sock_read=stall_seconds)
 
 
 def _is_size(text: str) -> bool:

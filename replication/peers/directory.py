@@ -22,8 +22,8 @@ from msgspec import Struct
 from consensus.model.names import StoreId
 from consensus.system import clock
 from consensus.system.tasks import cancel_all
+from replication.timing import TICK_SECONDS
 
-MIN_REFRESH_SECONDS = 1.0
 SLOW_SECONDS = 20.0  # A member whose identity requests have timed out for this long counts as gone, and not as slow.
 NEAR_SECONDS = 0.005  # Below this round-trip time, a few requests fill the link, and it needs no limit.
 DISTANT_SECONDS = 0.025  # From this round-trip time on, slow start costs more than the extra requests for stripes.
@@ -179,8 +179,8 @@ class PeerDirectory:
         """
         now = clock.monotonic()
         for member in self.members:
-            requested_at = self._requested_at.get(member, -MIN_REFRESH_SECONDS)
-            if member not in self._pending and now - requested_at >= MIN_REFRESH_SECONDS:
+            requested_at = self._requested_at.get(member, -TICK_SECONDS)
+            if member not in self._pending and now - requested_at >= TICK_SECONDS:
                 self._requested_at[member] = now
                 self._pending[member] = asyncio.get_running_loop().create_task(self._refresh(member))
 

@@ -13,12 +13,12 @@ from consensus.model.names import Digest
 from consensus.model.projects import project_of
 from consensus.system.backoff import backoff_seconds
 from consensus.system.turns import in_turns
+from replication.timing import TICK_SECONDS
 
 MAX_BACKLOG_ENTRIES = 8192
 BATCH_SIZE = 64  # The usual number of fetches planned at a time.
 MAX_BATCH_SIZE = 512  # A batch grows up to this size if that many blobs were just skipped as unreachable, or are small.
 RETRIES_PER_BATCH = 8  # The share of a batch for retries, while untried blobs are waiting too.
-MIN_BACKOFF_SECONDS = 1.0  # The backoff after a failed fetch.
 MAX_BACKOFF_SECONDS = 60.0
 
 
@@ -122,7 +122,7 @@ class _Retry:
 
     @property
     def delay_seconds(self) -> float:
-        return backoff_seconds(self.failures, MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
+        return backoff_seconds(self.failures, TICK_SECONDS, MAX_BACKOFF_SECONDS)
 
     def is_due(self, now: float) -> bool:
         return now >= self.failed_at + self.delay_seconds

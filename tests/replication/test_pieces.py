@@ -76,7 +76,9 @@ def test_split_preserves_received_bytes(size: int, span_bytes: int, spans: int, 
 
 
 def test_add_rejects_bytes_beyond_end_of_piece() -> None:
-    pieces = Pieces(10, 4, [4, 1])
+    pieces = Pieces(10, 4)
+    pieces.add(0, 4)
+    pieces.add(1, 1)
     assert [pieces.is_complete(piece) for piece in range(3)] == [True, False, False]
     with pytest.raises(ValueError, match="piece 2: it has 2 bytes"):
         pieces.add(2, 3)

@@ -17,9 +17,7 @@ from consensus.system.timeouts import wait_in_steps
 from replication.fetch.passthrough import Passthrough
 from replication.fetch.sources import ReplicatorUnavailable, TransferAborted, TransferError
 from replication.stores import BlobReader, StoreFailed, StoreFull, StoreUnavailable
-
-HEDGE_SECONDS = 3.0  # How long a pull waits for this node's store before it also asks another node.
-LAST_RESORT_SECONDS = 5.0  # How long it waits for a store that has failed its check, if no other node can help.
+from replication.timing import BUSY_SECONDS
 
 # The errors of this node that do not affect other nodes. A residency rule's BlobDenied must never be among them.
 LOCAL_FAILURES = (StoreFailed, StoreFull, ReplicatorUnavailable, TransferAborted)
@@ -109,7 +107,7 @@ class LocalSource:
 
         local_task = local_task or start(local)
         while not local_task.done():
-            await wait_in_steps(local_task, LAST_RESORT_SECONDS)
+            await wait_in_steps(local_task, BUSY_SECONDS)
             if not local_task.done() and self.has_failed():
                 raise StoreUnavailable(f"this node does not deliver the blob: {remote_task.exception()}")
         return local_task

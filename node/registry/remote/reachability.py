@@ -16,12 +16,12 @@ from consensus.model.names import Digest, StoreId
 from consensus.system import clock
 from consensus.system.tasks import TaskSet
 from consensus.system.timeouts import wait_in_steps
-from replication.peers.client import BLOBS_PATH, IDENTITY_SECONDS, PeerClient
+from replication.peers.client import BLOBS_PATH, PeerClient
 from replication.peers.directory import PeerBusy, PeerError, PeerUnreachable
 from replication.peers.messages import PeerRequest
+from replication.timing import BUSY_SECONDS, LATE_SECONDS
 
-SILENT_SECONDS = 5.0  # How long a timeout is trusted. A refused connection is cheap to try again.
-MAX_WAITS = 5  # Of IDENTITY_SECONDS each, for a member that responds to other requests meanwhile.
+MAX_WAITS = 5  # Of LATE_SECONDS each, for a member that responds to other requests meanwhile.
 
 
 class StoreReachability:
@@ -72,7 +72,7 @@ class StoreReachability:
             store = await self._peers.directory.store_of(member)
         except PeerError as error:
             if isinstance(error.__cause__, TimeoutError) and not isinstance(error, PeerBusy):
-                self._silent_until[member] = clock.monotonic() + SILENT_SECONDS
+                self._silent_until[member] = clock.monotonic() + BUSY_SECONDS
             return None
         if store is None or store in tried:
             return None
@@ -86,7 +86,7 @@ class StoreReachability:
         answer = asyncio.create_task(self._confirms(store, digest, size_bytes, is_expected=is_expected))
         try:
             for _ in range(MAX_WAITS):
-                await wait_in_steps(answer, IDENTITY_SECONDS)
+                await wait_in_steps(answer, LATE_SECONDS)
                 if answer.done():
                     return store if answer.result() else None
                 member = directory.find_cached_by_store(store) or ""
@@ -96,7 +96,7 @@ class StoreReachability:
             answer.cancel()
 
         directory.invalidate(member)
-        self._silent_until[store] = clock.monotonic() + SILENT_SECONDS
+        self._silent_until[store] = clock.monotonic() + BUSY_SECONDS
         return None
 
     async def _confirms(self, store: StoreId, digest: Digest, size_bytes: int, *, is_expected: bool) -> bool:
@@ -116,7 +116,7 @@ class StoreReachability:
         if member is None:
             raise PeerUnreachable(f"no reachable member has store {store}")
 
-        request = PeerRequest("HEAD", f"{BLOBS_PATH}/{digest}", (MAX_WAITS + 1) * IDENTITY_SECONDS)
+        request = PeerRequest("HEAD", f"{BLOBS_PATH}/{digest}", (MAX_WAITS + 1) * LATE_SECONDS)
         response = await self._peers.request(member, request)
         if response.status == HTTPStatus.FORBIDDEN:  # A residency rule. Members respond so even without the blob.
             return is_expected

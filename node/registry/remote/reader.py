@@ -19,8 +19,7 @@ from node.storage.reader import FileReader
 from node.telemetry.waits import WaitReason, waiting
 from replication.fetch.sources import BlobRequest, ReplicatorUnavailable, TransferAborted, TransferError
 from replication.stores import BlobNotFound, BlobReader, StoreError
-
-RETRY_SECONDS = 0.1
+from replication.timing import RETRY_SECONDS
 
 
 class DownloadReader(BlobReader):

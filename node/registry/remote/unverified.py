@@ -16,8 +16,8 @@ from consensus.system.backoff import Backoff
 from node.storage.upload_tail import UploadTailReader
 from node.telemetry.waits import WaitReason, waiting
 from replication.stores import BlobReader, StoreError
+from replication.timing import UPDATE_SECONDS
 
-POLL_SECONDS = 0.03  # Another process writes the file. One task polls it for all the readers.
 POLL_SECONDS_PER_READER = 0.02  # Added for each further reader, so that many readers get fewer and larger chunks.
 MAX_POLL_SECONDS = 0.5
 MAX_OPEN_SECONDS = 2.0  # The longest pause between two attempts to open a file that does not exist yet.
@@ -88,7 +88,7 @@ class UnverifiedDownload:
 
     async def _watch(self) -> None:
         with suppress(StoreError):  # The readers then wait until the blob is stored.
-            backoff = Backoff(POLL_SECONDS, MAX_OPEN_SECONDS, factor=1.5)
+            backoff = Backoff(UPDATE_SECONDS, MAX_OPEN_SECONDS, factor=1.5)
             while (upload := await self.open_upload(0)) is None:  # noqa: ASYNC110
                 await asyncio.sleep(backoff.next_delay())
 
@@ -99,7 +99,7 @@ class UnverifiedDownload:
                         seen_bytes = upload.size_bytes
                         self._notify()
                     extra_seconds = (self._readers - 1) * POLL_SECONDS_PER_READER
-                    await asyncio.sleep(min(POLL_SECONDS + extra_seconds, MAX_POLL_SECONDS))
+                    await asyncio.sleep(min(UPDATE_SECONDS + extra_seconds, MAX_POLL_SECONDS))
 
 
 class UnverifiedReader(BlobReader):

@@ -22,10 +22,10 @@ from consensus.leases import LEASE_SECONDS, drift_margin
 from consensus.leases.slow_members import MIN_SUSPENSION_SECONDS
 from consensus.state.read.intents import Intent, intents_on
 from consensus.state.read.view import StateReader
-from node.cluster.client import REQUEST_TIMEOUT_SECONDS
 from node.config.schema import RegistryConfig
 from node.metadata.lease_reads import READ_TIMEOUT_SECONDS
 from node.metadata.service import CAUGHT_UP_TTL_SECONDS
+from replication.timing import RESPONSE_SECONDS
 from tests.support.cli import meridian
 from tests.support.gateway.node import image
 from tests.support.nodes import frozen_child
@@ -51,7 +51,7 @@ def regions(shared_regions: IsolatedRegions) -> IsolatedRegions:
 
 
 def leases(regions: IsolatedRegions, region: int = EU) -> list[Any]:
-    response = regions.nodes[region].api("/leases", timeout=2 * REQUEST_TIMEOUT_SECONDS)
+    response = regions.nodes[region].api("/leases", timeout=2 * RESPONSE_SECONDS)
     found: list[Any] = response.raise_for_status().json()["members"]
     return found
 

@@ -18,9 +18,9 @@ from chaos.harness.access import call
 from chaos.harness.images import digest_of
 from chaos.harness.node import NodeProcess
 from consensus.system import clock
-from node.cluster.client import REQUEST_TIMEOUT_SECONDS
 from node.features.external.upstreams.messages import POLL_SECONDS
 from node.runtime.faults import Fault, FaultFile, FaultType
+from replication.timing import RESPONSE_SECONDS
 from tests.clients.containerd import Ctr
 from tests.clients.containerd import ctr as ctr
 from tests.clients.layouts import Layout
@@ -102,7 +102,7 @@ def test_response_survives_a_late_reply_of_the_fetching_member(regions: Isolated
         chunks = response.iter_raw()
         start = read_at_least(chunks, MIB)
         with frozen_child(fetching_gateway):
-            time.sleep(POLL_SECONDS + REQUEST_TIMEOUT_SECONDS + 1)  # The length of the fault: one call times out.
+            time.sleep(POLL_SECONDS + RESPONSE_SECONDS + 1)  # The length of the fault: one call times out.
         origin.proxy.resume.set()
         assert digest_of(start + b"".join(chunks)) == digest_of(layer)
 

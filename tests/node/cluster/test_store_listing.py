@@ -82,7 +82,7 @@ async def test_lost_file_is_found_by_listing_only_its_directory(
         assert [lost for shard in await listing.shards(read) for lost in shard.missing] == [digest]
         assert list_shard.call_count == 1
 
-        later = clock.monotonic() + store_listing.FULL_LISTING_SECONDS
+        later = clock.monotonic() + store_listing.FULL_SCAN_SECONDS
         monkeypatch.setattr(clock, "monotonic", lambda: later)
         await listing.shards(read)
         assert list_shard.call_count == 1 + SHARDS

@@ -75,7 +75,7 @@ def test_node_that_two_clusters_have_added_does_not_make_them_one() -> None:
 async def test_only_one_cluster_keeps_a_new_store(
     store: FilesystemStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(store_owner, "RECHECK_SECONDS", 0.01)
+    monkeypatch.setattr(store_owner, "TAKEOVER_CHECK_SECONDS", 0.01)
     config = restored_cluster(tmp_path / "second", "second")
     first = StoreGuard(restored_cluster(tmp_path / "first", "first"), store)
     second = StoreGuard(config, store)
@@ -125,7 +125,7 @@ async def test_standalone_node_does_not_replace_a_lost_log(tmp_path: Path) -> No
 async def test_jobs_stop_when_another_cluster_takes_the_store(
     store: FilesystemStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(store_owner, "RECHECK_SECONDS", 0.01)
+    monkeypatch.setattr(store_owner, "TAKEOVER_CHECK_SECONDS", 0.01)
     config = restored_cluster(tmp_path / "first", "first")
     context = create_context(
         config,

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.e2e
 
 @pytest.fixture(autouse=True)
 def fast_gossip(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gossip, "POLL_SECONDS", 0.05)
+    monkeypatch.setattr(gossip, "TICK_SECONDS", 0.05)
     monkeypatch.setattr(gossip, "MAX_BACKOFF_SECONDS", 0.2)
 
 

@@ -44,7 +44,7 @@ class EvictorControl:
 
         monkeypatch.setattr(eviction.CacheEvictor, "_run_round", counted_scan)
         monkeypatch.setattr(eviction, "MIN_AGE_SECONDS", 100.0)
-        monkeypatch.setattr(eviction, "SCAN_INTERVAL_SECONDS", 0.1)
+        monkeypatch.setattr(eviction, "SCAN_SECONDS", 0.1)
         monkeypatch.setattr(pace, "EVICTION_SHARD", pace.Pace(1))
 
     def age_blobs(self) -> None:

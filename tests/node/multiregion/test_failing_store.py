@@ -38,7 +38,7 @@ SMALL = noise(1000, "small")  # The fast path serves this one.
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(failover, "HEDGE_SECONDS", 0.05)
+    monkeypatch.setattr(failover, "LATE_SECONDS", 0.05)
     monkeypatch.setattr(blob_access, "LOOKUP_SECONDS", 0.05)
     monkeypatch.setattr(blob_access, "POLL_SECONDS", 0.05)
 
@@ -153,7 +153,7 @@ async def test_slow_store_still_serves_the_only_copy(cluster: InProcessCluster) 
 async def test_only_copy_in_a_hanging_store_is_unavailable_and_not_unknown(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(failover, "LAST_RESORT_SECONDS", 0.05)
+    monkeypatch.setattr(failover, "BUSY_SECONDS", 0.05)
     async with two_regions(cluster) as (eu, _):
         digest = await eu.push(LAYER)
         hang_store(eu, monkeypatch)
@@ -176,7 +176,7 @@ async def test_more_pulls_than_streams_all_succeed(cluster: InProcessCluster, mo
 async def test_residency_rule_stops_a_failover(cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The rule arrives after the request was authorized, and the source has not applied it yet."""
     policy = ReplicationPolicy(residency=(ResidencyRule(repositories=("team/*",), denied_regions=("us",)),))
-    monkeypatch.setattr(failover, "HEDGE_SECONDS", 600)
+    monkeypatch.setattr(failover, "LATE_SECONDS", 600)
     async with two_regions(cluster) as (eu, us):
         digest = await store_on_both(eu, us, LAYER)
 
@@ -258,7 +258,7 @@ async def test_remote_layers_are_streamed_without_the_replicator(
         with monkeypatch.context() as patch:
             patch.setattr(rpc, "STATUS_TIMEOUT_SECONDS", 0.05)
             patch.setattr(rpc, "UNRESPONSIVE_SECONDS", 0.1)
-            patch.setattr(silence, "CHECK_INTERVAL_SECONDS", 0.05)
+            patch.setattr(silence, "TICK_SECONDS", 0.05)
             async with without_replicator(us, is_hung=is_hung):
                 await check_pulls(us, digest, LAYER)
                 assert us.services.replicator.is_unresponsive

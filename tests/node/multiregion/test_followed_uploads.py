@@ -151,8 +151,8 @@ async def test_upload_with_equal_requests_is_copied_as_its_digest_shows(cluster:
 
 @on_uvloop
 async def test_copy_of_cancelled_upload_is_removed(cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process, "CLEANUP_SECONDS", 0.1)
-    monkeypatch.setattr(process, "POLL_SECONDS", 0.1)
+    monkeypatch.setattr(process, "SCAN_SECONDS", 0.1)
+    monkeypatch.setattr(process, "TICK_SECONDS", 0.1)
     monkeypatch.setattr(follower, "EXPIRY_SECONDS", 0.5)
     async with durable_regions(cluster) as (eu, us):
         layer, location = noise(3 * MIB, "cancelled"), await start_upload(eu)

@@ -80,7 +80,7 @@ async def has_incoming(node: ClusterNode, kind: UsageKind, size_bytes: int) -> b
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pulls_file, "FLUSH_SECONDS", 0.005)
-    monkeypatch.setattr(incoming, "FLUSH_SECONDS", 0.005)
+    monkeypatch.setattr(incoming, "RECHECK_SECONDS", 0.005)
 
 
 @on_uvloop
@@ -145,7 +145,7 @@ async def test_pull_through_another_member_of_the_region_counts_and_moves_nothin
 @on_uvloop
 async def test_repair_of_a_shared_layer_counts_once(cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(repair, "STARTUP_DELAY_SECONDS", 0.0)
-    monkeypatch.setattr(repair, "SCAN_INTERVAL_SECONDS", 0.1)
+    monkeypatch.setattr(repair, "SCAN_SECONDS", 0.1)
     monkeypatch.setattr(pace, "REPAIR_SCAN", pace.Pace(0.5))
     async with two_regions(cluster) as (eu, us):
         await push_shared_layer(eu, us)

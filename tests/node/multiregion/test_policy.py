@@ -81,11 +81,11 @@ async def test_rule_replicates_matching_images_without_pull(cluster: InProcessCl
 @on_uvloop
 async def test_lost_blobs_are_fetched_again(cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(repair, "STARTUP_DELAY_SECONDS", 0.0)
-    monkeypatch.setattr(repair, "SCAN_INTERVAL_SECONDS", 0.1)
+    monkeypatch.setattr(repair, "SCAN_SECONDS", 0.1)
     monkeypatch.setattr(pace, "REPAIR_SCAN", pace.Pace(0.5))
     monkeypatch.setattr(pace, "PLACEMENT_STEP", pace.Pace(1))
-    monkeypatch.setattr(placement, "POLL_SECONDS", 0.1)
-    monkeypatch.setattr(placement, "RESCAN_SECONDS", 0.5)
+    monkeypatch.setattr(placement, "TICK_SECONDS", 0.1)
+    monkeypatch.setattr(placement, "FULL_SCAN_SECONDS", 0.5)
     monkeypatch.setattr(placement, "POLICY_CHANGE_RESCAN_SECONDS", 0.5)
     async with two_regions(cluster) as (eu, us):
         pushed_here, wanted_here = await us.push(b"pushed here"), await eu.push(b"wanted here")

@@ -58,8 +58,8 @@ async def test_small_blob_from_distant_member_is_fetched_in_stripes(
     monkeypatch.setattr("replication.fetch.transfer.DISTANT_SECONDS", 0.0)
     monkeypatch.setattr("replication.peers.client.DISTANT_SECONDS", 0.0)
     # The handshakes can take seconds on a busy machine. After a probe has timed out, the next blob is not striped.
-    monkeypatch.setattr("replication.peers.client.CONNECT_SECONDS", 600.0)
-    monkeypatch.setattr("replication.peers.client.IDENTITY_SECONDS", 600.0)
+    monkeypatch.setattr("replication.peers.client.RESPONSE_SECONDS", 600.0)
+    monkeypatch.setattr("replication.peers.client.LATE_SECONDS", 600.0)
     async with two_regions(cluster) as (eu, us):
         await until(lambda: us.fetcher._max_stripes(eu.store_id) > 1)
         for size in (1, 10**6):

@@ -183,7 +183,7 @@ async def test_member_with_invalid_response_is_reported_unreachable(cluster: InP
 async def test_status_request_times_out_on_unresponsive_member(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.cluster.client.REQUEST_TIMEOUT_SECONDS", 2.0)
+    monkeypatch.setattr("node.cluster.client.RESPONSE_SECONDS", 2.0)
 
     async def hang(scope: Scope, receive: Receive, send: Send) -> None:
         await asyncio.sleep(600)

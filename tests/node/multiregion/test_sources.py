@@ -290,7 +290,7 @@ async def test_corrupt_small_blob_is_transparently_fetched_from_another_source(
 async def test_failure_of_only_source_returns_503_with_digest(
     cluster: InProcessCluster, fault: Fault, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("FIRST_BYTE_SECONDS", "STALL_SECONDS", "RETRY_BUDGET_SECONDS"):
+    for name in ("FIRST_BYTE_SECONDS", "STALL_SECONDS"):
         monkeypatch.setattr(scheduler, name, 0.3)
     content = noise(1000, "alone")
 

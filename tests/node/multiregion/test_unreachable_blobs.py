@@ -111,7 +111,7 @@ async def test_silent_member_delays_only_the_first_check(
         assert isinstance(peers, PeerClient)
         await peers.store_of("eu")
         monkeypatch.setattr(peers, "request", never_respond)
-        for name, seconds in {"IDENTITY_SECONDS": 0.05, "SILENT_SECONDS": 600}.items():
+        for name, seconds in {"LATE_SECONDS": 0.05, "BUSY_SECONDS": 600}.items():
             monkeypatch.setattr(reachability, name, seconds)
         check = partial(reachability.StoreReachability(peers).any_delivers, [eu.store_id], typed_digest(b"layer"), 5)
         assert [await check(), await check()] == [False, False]

@@ -129,7 +129,7 @@ async def test_scan_resumes_after_failure(
 async def test_opening_inventory_is_retried_and_logged_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gossip, "POLL_SECONDS", 0.01)
+    monkeypatch.setattr(gossip, "TICK_SECONDS", 0.01)
     monkeypatch.setattr(gossip, "MAX_BACKOFF_SECONDS", 0.03)
     async with scanning_index(tmp_path / "node") as (_, blobs, _):
         spec = process_spec(tmp_path / "node")

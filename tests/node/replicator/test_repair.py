@@ -74,7 +74,7 @@ async def test_failing_blobs_do_not_block_scan(us: RegionNode) -> None:
 
 @on_virtual_time_with_threads
 async def test_skipped_blobs_cause_no_failure_delay(us: RegionNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(repair, "FAILURE_DELAY_SECONDS", 60.0)
+    monkeypatch.setattr(repair, "RETRY_SECONDS", 60.0)
     async with asyncio.timeout(20):
         await us.repairer._scan(partial(us.fail, tried=False), us.read)
     assert sorted(us.attempted) == LOST
@@ -83,8 +83,8 @@ async def test_skipped_blobs_cause_no_failure_delay(us: RegionNode, monkeypatch:
 @on_virtual_time_with_threads
 async def test_waiting_for_fetches_does_not_delay_next_scan(us: RegionNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(repair, "STARTUP_DELAY_SECONDS", 0.0)
-    monkeypatch.setattr(repair, "FAILURE_DELAY_SECONDS", 1.0)  # Simulates one second of fetching per blob.
-    monkeypatch.setattr(repair, "SCAN_INTERVAL_SECONDS", 0.1)
+    monkeypatch.setattr(repair, "RETRY_SECONDS", 1.0)  # Simulates one second of fetching per blob.
+    monkeypatch.setattr(repair, "SCAN_SECONDS", 0.1)
     monkeypatch.setattr(pace, "REPAIR_SCAN", pace.Pace(1 / 21))
     scan_task = asyncio.create_task(us.repairer.run(us.fail, us.read))
     with suppress(TimeoutError):

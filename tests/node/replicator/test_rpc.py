@@ -96,7 +96,7 @@ async def test_passthrough_acquires_bandwidth_from_replicator(store: FilesystemS
 async def test_unlimited_result_is_cached(
     store: FilesystemStore, socket: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rpc, "UNLIMITED_CACHE_SECONDS", 3600.0)
+    monkeypatch.setattr(rpc, "TICK_SECONDS", 3600.0)
     async with replicator(store, socket, limiter=CountingLimiter()) as (fetcher, _):
         client = ReplicatorClient(socket)
         for _ in range(10):
@@ -107,7 +107,7 @@ async def test_unlimited_result_is_cached(
 
 async def test_hung_replicator_does_not_block_client(socket: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rpc, "UNRESPONSIVE_SECONDS", 0.05)
-    monkeypatch.setattr(silence, "CHECK_INTERVAL_SECONDS", 0.02)
+    monkeypatch.setattr(silence, "TICK_SECONDS", 0.02)
     connections = list[asyncio.StreamWriter]()
     async with await asyncio.start_unix_server(lambda _, writer: connections.append(writer), socket):
         client = ReplicatorClient(socket)
@@ -236,7 +236,7 @@ def test_largest_report_fits_into_a_message() -> None:
 
 async def test_missing_replicator_fails_a_subscription(socket: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rpc, "CONNECT_TIMEOUT_SECONDS", 0.06)
-    monkeypatch.setattr(silence, "CHECK_INTERVAL_SECONDS", 0.02)
+    monkeypatch.setattr(silence, "TICK_SECONDS", 0.02)
     client = ReplicatorClient(socket)
     with pytest.raises(ReplicatorUnavailable, match="not responding"):
         await anext(client.subscribe(BlobRequest(Digest.parse(LONGEST_DIGEST), 1, ()), 0, 1))

@@ -209,7 +209,7 @@ async def test_transfer_stops_waiting_for_a_slow_list(
     region: Region, monkeypatch: pytest.MonkeyPatch, cause: str
 ) -> None:
     region.source.may_list.clear()
-    monkeypatch.setattr("replication.fetch.transfer.POLL_SECONDS", 0.01)
+    monkeypatch.setattr("replication.fetch.transfer.RECHECK_SECONDS", 0.01)
     transfer = region.transfer(NEW)
     running = asyncio.create_task(region.run(transfer))
     await until(lambda: region.source.listed_bytes)

@@ -15,7 +15,7 @@ RECORDS = [bytes([number]) * (COALESCE_BYTES // 8) for number in range(20)]
 
 @pytest.fixture(autouse=True)
 def long_coalesce_interval(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(progress, "COALESCE_SECONDS", 3600.0)
+    monkeypatch.setattr(progress, "RECHECK_SECONDS", 3600.0)
 
 
 async def records(count: int = len(RECORDS)) -> AsyncIterator[bytes]:
@@ -45,7 +45,7 @@ async def test_chunks_are_coalesced_for_a_reader_under_a_backlog() -> None:
 
 
 async def test_slowly_arriving_chunks_are_not_coalesced(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(progress, "COALESCE_SECONDS", 0.0)
+    monkeypatch.setattr(progress, "RECHECK_SECONDS", 0.0)
     assert [chunk async for chunk in TransferProgress().coalesce(records())] == RECORDS
 
 

@@ -97,7 +97,7 @@ def test_small_bursts_do_not_keep_transfer_alive(interval: float) -> None:
 def test_few_bytes_before_each_failure_do_not_reset_retry_budget() -> None:
     simulation = simulate_transfer(30, near=8)
     simulation.failure_of = lambda request: FailureCause.UNREACHABLE if request.position > request.start else None
-    assert not simulation.run(2 * scheduler_module.RETRY_BUDGET_SECONDS)
+    assert not simulation.run(2 * scheduler_module.STALL_SECONDS)
 
 
 def test_fast_start_does_not_extend_stall_timeout() -> None:

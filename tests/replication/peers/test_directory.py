@@ -45,7 +45,7 @@ async def test_failed_lookup_is_retried_only_after_refresh_interval(monkeypatch:
     for _ in range(9):
         assert await peers.find_by_node("2") is None
     assert len(members.queried) == 2
-    monkeypatch.setattr(directory, "MIN_REFRESH_SECONDS", 0.0)
+    monkeypatch.setattr(directory, "TICK_SECONDS", 0.0)
     members.nodes["us"] = "2"
     assert await peers.find_by_node("2") == "us"
 

@@ -146,7 +146,7 @@ async def test_retries_to_a_stalled_member_start_few_handshakes_and_waste_none(
     server = HttpServer(SlowMember(), LimitsConfig(), tls=files.server_context())
     try:
         with monkeypatch.context() as impatient:
-            impatient.setattr(client, "CONNECT_SECONDS", 0.05)
+            impatient.setattr(client, "RESPONSE_SECONDS", 0.05)
             for _ in range(3):
                 results = await asyncio.gather(*(peers.identity("eu") for _ in range(30)), return_exceptions=True)
                 assert {type(result) for result in results} == {PeerUnreachable}
@@ -166,7 +166,7 @@ async def test_member_that_starts_late_gets_its_connections_before_the_next_roun
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client, "WARM_SECONDS", 600.0)
-    monkeypatch.setattr(client, "MEMBER_POLL_SECONDS", 0.01)
+    monkeypatch.setattr(client, "TICK_SECONDS", 0.01)
     member = SlowMember(is_up=False)
     async with client_of(member, tmp_path) as peers, background(peers.keep_warm(), lambda: None):
         await until(lambda: member.failures)
@@ -186,7 +186,7 @@ async def test_large_cluster_stays_within_the_connection_limit(others: int, stri
 
 
 def test_connections_are_refreshed_before_either_side_closes_them() -> None:
-    longest_round = client.WARM_SECONDS + client.CONNECT_SECONDS
+    longest_round = client.WARM_SECONDS + client.RESPONSE_SECONDS
     assert client.REFRESH_SECONDS + longest_round < client.IDLE_SECONDS < LimitsConfig().idle_seconds
 
 
@@ -195,7 +195,7 @@ async def test_a_late_reply_is_excused_only_if_the_member_answers_others(
 ) -> None:
     async with client_of(SlowMember(), tmp_path) as peers:
         await peers.store_of("eu")
-        monkeypatch.setattr(client, "IDENTITY_SECONDS", 0.0)
+        monkeypatch.setattr(client, "LATE_SECONDS", 0.0)
         monkeypatch.setattr(client, "RESPONDING_SECONDS", 3600.0)
         with pytest.raises(PeerBusy):
             await peers.identity("eu")

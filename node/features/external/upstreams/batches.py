@@ -18,8 +18,9 @@ from cachetools import TTLCache
 
 from consensus.system import clock, entropy
 from consensus.system.timeouts import wait_in_steps
-from node.cluster.client import REQUEST_TIMEOUT_SECONDS, UnreachableMember
+from node.cluster.client import UnreachableMember
 from node.features.external.upstreams.messages import POLL_SECONDS, JobBatch, JobBatchReply, JobReply, JobRequest
+from replication.timing import RESPONSE_SECONDS
 
 MAX_SINGLE_CALLS = 16  # Of one gateway to one member. Further calls wait for a batch.
 BATCH_SECONDS = 0.05  # The time between two batches.
@@ -72,7 +73,7 @@ class MemberCalls:
         if self._sender is None or self._sender.done():
             self._sender = asyncio.create_task(self._send_batches())
         try:
-            await wait_in_steps(result, request.poll_seconds + 2 * REQUEST_TIMEOUT_SECONDS)
+            await wait_in_steps(result, request.poll_seconds + 2 * RESPONSE_SECONDS)
             return result.result() if result.done() else None
         finally:
             self._results.pop(number, None)

@@ -20,7 +20,7 @@ from consensus.system import clock, sqlite
 from consensus.system.tasks import task_group
 from node.access import ALL_REPOSITORIES, Action
 from node.cluster import calls
-from node.cluster.client import REQUEST_TIMEOUT_SECONDS, UnreachableMember
+from node.cluster.client import UnreachableMember
 from node.cluster.outbound_pause import pausing_backup
 from node.features.operations.members import upgrade
 from node.features.operations.members.links import (
@@ -48,6 +48,7 @@ from node.schemas.replication import MemberLeases
 from node.schemas.status import CheckResult
 from node.supervisor.handles import runtime_directory
 from replication.peers.messages import WRONG_RECIPIENT
+from replication.timing import RESPONSE_SECONDS
 
 Role = Literal["leader", "voter", "learner", "witness", "edge", "joining", "leaving", "standalone", "unknown"]
 Failure = Literal["no_leader", "timeout", "refused", "unreachable"]
@@ -264,7 +265,7 @@ async def inspect(services: Services, request: NoArguments) -> MemberInspection:
 
 
 @calls.peer_call(
-    "relayed_inspection", processing_seconds=lambda _: REQUEST_TIMEOUT_SECONDS + MAX_PROBE_SECONDS, needs_store=False
+    "relayed_inspection", processing_seconds=lambda _: RESPONSE_SECONDS + MAX_PROBE_SECONDS, needs_store=False
 )
 async def relay_inspection(services: Services, request: RelayRequest) -> RelayedInspection:
     """Inspect another member, so that the caller can compare both ends of a link that is cut."""

@@ -16,7 +16,6 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from consensus.system import clock
 from node.cluster.calls import peer_call
-from node.cluster.client import REQUEST_TIMEOUT_SECONDS
 from node.health.checks import PASSED, Check, Outcome
 from node.health.effects import NEEDED_FOR_CLIENTS
 from node.health.probing import log_change
@@ -26,6 +25,7 @@ from node.management.member_health import HealthRequest, MemberHealth, is_well, 
 from node.management.services import Services
 from node.pki.peer_tls import member_name
 from node.schemas.base import Schema
+from replication.timing import RESPONSE_SECONDS
 
 SILENCE_SECONDS = 10.0
 CHECK_SECONDS = 1.0
@@ -38,7 +38,7 @@ class CallBackRequest(Schema, frozen=True):
     member: str
 
 
-@peer_call("call-back", processing_seconds=lambda _: REQUEST_TIMEOUT_SECONDS)
+@peer_call("call-back", processing_seconds=lambda _: RESPONSE_SECONDS)
 async def call_back(services: Services, request: CallBackRequest) -> MemberHealth:
     """Call the member, which notices whether the call arrives, and then return this member's own health."""
     await services.cluster.call(request.member, member_health, HealthRequest())

@@ -33,15 +33,13 @@ from node.metadata.drains import DRAINS
 from node.metadata.watch import MEMBERSHIP
 from node.telemetry import metrics
 from replication.placement.planner import Layout
+from replication.timing import FULL_SCAN_SECONDS, RECHECK_SECONDS, TICK_SECONDS
 
 SURVEY_SECONDS = 3.0
 REPORT_SECONDS = 5.0
-URGENT_SECONDS = 1.0  # The pause between two reports while blobs are missing.
 MAX_REQUESTS_PER_SECOND = 2  # From one member to all others together, for its reports.
 MAX_FULLY_QUERIED_PEERS = 4  # With more, a report asks only about the missing blobs that some member advertises.
-STEP_SECONDS = 0.25  # The pause between two steps of the copier while copies are in progress.
 RETRY_SECONDS = 30.0  # The pause between scans while some blobs cannot be copied.
-SCAN_SECONDS = 86400.0
 MAX_PAUSE_SECONDS = 120.0  # After a slow report, the gauges must still change before an alert on them fires.
 SMALL_BLOB_BYTES = 256 * 1024  # A scan queues more blobs at a time if their average size is at most this.
 MAX_PENDING = 4096  # Further changed blobs, of the projects that have the most, are left to a scan.
@@ -71,7 +69,7 @@ async def report_blobs(context: ControllerContext) -> None:
 
 def report_seconds(peers: int, *, is_urgent: bool) -> float:
     """Return the pause between two reports. Each member surveys all others, so a large cluster does that less often."""
-    return max(URGENT_SECONDS if is_urgent else REPORT_SECONDS, peers / MAX_REQUESTS_PER_SECOND)
+    return max(TICK_SECONDS if is_urgent else REPORT_SECONDS, peers / MAX_REQUESTS_PER_SECOND)
 
 
 class _Reporter:
@@ -177,7 +175,7 @@ class _CopyController:
 
             await self._copier.step(self._layout)
             self._stepped.set()
-            step_seconds = max(STEP_SECONDS, self._context.state_watch.interval_seconds)
+            step_seconds = max(RECHECK_SECONDS, self._context.state_watch.interval_seconds)
             await self._copy_needed.wait(step_seconds if self._copier.pending else math.inf)
 
     async def _scan(self) -> None:
@@ -190,7 +188,7 @@ class _CopyController:
             ended_at = clock.monotonic()
             retry_seconds = max(RETRY_SECONDS, ended_at - started_at)
             while self._layout.without_project_rules == layout.without_project_rules:
-                pause_seconds = retry_seconds if self._copier.has_skipped else SCAN_SECONDS
+                pause_seconds = retry_seconds if self._copier.has_skipped else FULL_SCAN_SECONDS
                 if self._layout.policy.project_durability != layout.policy.project_durability:
                     # The pause keeps a project from causing one scan after another.
                     pause_seconds = min(retry_seconds, pace.COPIES_REPORT.pause_after(ended_at - started_at))

@@ -21,7 +21,7 @@ from node.auth import stale_access
 from node.auth.principal import Login, Principal
 from node.auth.state import AccessState
 from node.cluster.calls import peer_call
-from node.cluster.client import REQUEST_TIMEOUT_SECONDS, PresenceReply
+from node.cluster.client import PresenceReply
 from node.cluster.members import published_stores
 from node.errors import NotFound, StateUnconfirmed
 from node.features.reports.check.results import LayerSource, PullStep
@@ -32,6 +32,7 @@ from node.schemas.replication import MAX_DIGESTS, DigestText
 from node.units import format_count, format_size
 from replication.fetch.ratelimit import PASSTHROUGH_CONSUMER, UNLIMITED, BandwidthLimiter
 from replication.stores import StoreError
+from replication.timing import RESPONSE_SECONDS
 
 
 class MemberCheckRequest(Schema, frozen=True):
@@ -97,7 +98,7 @@ async def check_region(services: Services, members: list[str], request: MemberCh
     return MemberPullCheck("", "", [PullStep("region", "unknown", detail)])
 
 
-@peer_call("pull-check", processing_seconds=lambda _: 2 * REQUEST_TIMEOUT_SECONDS, needs_store=False)
+@peer_call("pull-check", processing_seconds=lambda _: 2 * RESPONSE_SECONDS, needs_store=False)
 async def check_member(services: Services, request: MemberCheckRequest) -> MemberPullCheck:
     """Return whether the member would serve a pull, and where it would get the blobs."""
     read_options.set(ReadOptions())  # This call is a POST request, but a pull may use a stale read.

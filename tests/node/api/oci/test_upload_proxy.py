@@ -242,7 +242,7 @@ async def test_upload_of_unreachable_or_unknown_node_returns_404(cluster: InProc
 async def test_upload_survives_a_brief_timeout_of_its_node(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("replication.peers.directory.MIN_REFRESH_SECONDS", 0.0)
+    monkeypatch.setattr("replication.peers.directory.TICK_SECONDS", 0.0)
     async with two_regions(cluster) as (eu, us):
         location = await start_upload(eu)
         assert (await us.client.get(location)).status_code == 204
@@ -263,7 +263,7 @@ async def test_upload_survives_a_brief_timeout_of_its_node(
 async def test_unknown_node_ids_cause_few_identity_requests(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("replication.peers.directory.MIN_REFRESH_SECONDS", 600.0)
+    monkeypatch.setattr("replication.peers.directory.TICK_SECONDS", 600.0)
     monkeypatch.setattr("replication.peers.client.WARM_SECONDS", 600.0)
     async with fake_peer(cluster, "ap") as ap, two_regions(cluster) as (_, us):
         for number in range(50):
@@ -362,8 +362,8 @@ async def test_hung_member_does_not_delay_finding_owner(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The kernel accepts connections for `ap`, but nothing responds. Waiting for `ap` would outlast the test."""
-    monkeypatch.setattr("replication.peers.client.CONNECT_SECONDS", 600.0)
-    monkeypatch.setattr("replication.peers.client.IDENTITY_SECONDS", 600.0)
+    monkeypatch.setattr("replication.peers.client.RESPONSE_SECONDS", 600.0)
+    monkeypatch.setattr("replication.peers.client.LATE_SECONDS", 600.0)
     assert isinstance(cluster.add("ap").listener, socket.socket)
     async with two_regions(cluster) as (eu, us):
         location = await start_upload(eu)
@@ -374,8 +374,8 @@ async def test_hung_member_does_not_delay_finding_owner(
 async def test_search_for_unknown_owner_gives_up_on_hung_member(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("replication.peers.client.CONNECT_SECONDS", 600.0)
-    monkeypatch.setattr("replication.peers.client.IDENTITY_SECONDS", 0.3)
+    monkeypatch.setattr("replication.peers.client.RESPONSE_SECONDS", 600.0)
+    monkeypatch.setattr("replication.peers.client.LATE_SECONDS", 0.3)
     async with two_regions(cluster, "ap") as (_, us):
         response = await us.client.get(f"{UPLOADS}{new_uuid()}.{'8' * 32}.{'0' * 32}")
         assert response.status_code == 404

@@ -8,8 +8,9 @@ import pytest
 from consensus.system import clock
 from node import pace
 from node.features.placement.copies import controller
-from node.features.placement.copies.controller import MAX_REQUESTS_PER_SECOND, URGENT_SECONDS, report_seconds
+from node.features.placement.copies.controller import MAX_REQUESTS_PER_SECOND, report_seconds
 from node.features.placement.copies.counts import BlobCounts
+from replication.timing import TICK_SECONDS
 from tests.support.virtual_time import on_virtual_time
 
 
@@ -20,7 +21,7 @@ def test_requests_of_a_member_do_not_grow_with_the_cluster(peers: int, is_urgent
 
 
 def test_small_cluster_reports_missing_blobs_promptly() -> None:
-    assert report_seconds(2, is_urgent=True) == URGENT_SECONDS
+    assert report_seconds(2, is_urgent=True) == TICK_SECONDS
 
 
 @on_virtual_time

@@ -30,7 +30,7 @@ from node.config.addresses import client_key
 from node.config.schema import MAX_PASSWORD_CHARACTERS, Config
 from node.metadata.consistency import LinearizableReader
 from node.resources.keys import Keyring
-from node.runtime.pacing import paced
+from node.runtime.time_slices import in_slices
 from node.telemetry import metrics
 from node.telemetry.audit import Auditor, AuditType
 
@@ -178,7 +178,7 @@ class Logins:
         """
         key = await self._keys.get(principal.state)
         granted: tuple[tokens.AccessEntry, ...] = ()
-        async for scope in paced(scopes, principal.account.share if principal.account else ANONYMOUS):
+        async for scope in in_slices(scopes, principal.account.share if principal.account else ANONYMOUS):
             granted += tokens.grant(principal, [scope])
         return self._sign(key, principal, granted, offline=offline, secret=secret)
 

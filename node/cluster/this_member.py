@@ -79,7 +79,7 @@ class ReplicatorApi(Protocol):
     async def report(self) -> ReplicatorReport | None:
         """Return the replicator's report, or None if it does not respond."""
 
-    async def prefetch(self, requests: Sequence[BlobRequest]) -> bool:
+    async def enqueue(self, requests: Sequence[BlobRequest]) -> bool:
         """Queue blobs for fetching at low priority, and return whether that succeeded. This never raises."""
 
     def fetch_copies(self, requests: list[BlobRequest]) -> AsyncGenerator[CopyProgress]:
@@ -226,7 +226,7 @@ class ThisMember:
         offset = int(entropy.fraction() * len(allowed))
         chosen = [*allowed[offset:], *allowed[:offset]][:MAX_PREFETCH_QUEUE]
         requests = [replace(request, reason=reason) for request in chosen]
-        accepted = self.replicator is not None and await self.replicator.prefetch(requests)
+        accepted = self.replicator is not None and await self.replicator.enqueue(requests)
         return FetchBlobsResponse(
             member=self.member,
             region=self.region,

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from node.access import UNAUTHENTICATED, Authenticator, Caller
 from node.auth.state import StateCache
 from node.registry.purposes import Purpose, Requester
-from node.runtime.pacing import paced
+from node.runtime.time_slices import in_slices
 from node.telemetry.audit import Auditor, no_audit
 
 if TYPE_CHECKING:
@@ -105,9 +105,9 @@ class Services:
         self.stopping.set()
         self.state_watch.wake_all()
 
-    def paced[T](self, items: Iterable[T]) -> AsyncIterator[T]:
+    def in_slices[T](self, items: Iterable[T]) -> AsyncIterator[T]:
         """Iterate in the caller's share of the event loop. Use it for access checks or globs on many names."""
-        return paced(items, self.caller.share(self.address))
+        return in_slices(items, self.caller.share(self.address))
 
     def requester(self, purpose: Purpose) -> Requester:
         """Return the sender of the request, for `registry.checks`."""

@@ -92,7 +92,7 @@ class UnrecordedBlob:
 
 @dataclass(frozen=True, slots=True)
 class RemoteRegions:
-    """The registry's access to other regions: remote blobs, durable copies of pushes, and upload prefetching."""
+    """The registry's access to other regions: remote blobs, and the copies of manifests and of uploads."""
 
     blobs: RemoteBlobSource
     durability: CopyWaiter

@@ -33,12 +33,12 @@ from node.metadata.jobs import run_with_restarts
 from node.metadata.rpc import MetadataClient
 from node.metadata.watch import StateWatch
 from node.replicator.delta import create_delta_context
+from node.replicator.enqueue import Prefetcher
 from node.replicator.eviction import CacheEvictor
 from node.replicator.gossip import run_gossip
 from node.replicator.incoming import IncomingRecorder
 from node.replicator.locations import BlobLocations, check_residency, may_be_needed
-from node.replicator.placement import PlacementController
-from node.replicator.prefetch import Prefetcher
+from node.replicator.policy import PolicyController
 from node.replicator.repair import Repairer
 from node.replicator.rpc import BlobRead, ReplicatorService
 from node.runtime import event_loop, malloc
@@ -101,7 +101,7 @@ async def run_replicator(
         limiter = BandwidthLimiter(region, peers.region_of, peers.link_of)
         prefetcher = await asyncio.to_thread(Prefetcher, region, config.data / "pull-model", blobs)
         stack.push_async_callback(prefetcher.save)
-        rules = PlacementController(config, blobs, limiter, prefetcher, metadata.status)
+        rules = PolicyController(config, blobs, limiter, prefetcher, metadata.status)
         listing.on_renewed = rules.advance_rescan
         await rules.load_limits()
         repairer = Repairer(region, blobs, listing, locations)
@@ -190,9 +190,7 @@ def _observe(incoming: IncomingRecorder, record: TransferRecord) -> None:
     incoming.record_transfer(record)
 
 
-def _build_report(
-    fetcher: Fetcher, peers: PeerClient, rules: PlacementController, repairer: Repairer
-) -> ReplicatorReport:
+def _build_report(fetcher: Fetcher, peers: PeerClient, rules: PolicyController, repairer: Repairer) -> ReplicatorReport:
     members = []
     for identity in peers.directory.last_known.values():
         seconds = peers.request_seconds(identity.store_id)

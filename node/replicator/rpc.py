@@ -117,9 +117,9 @@ class ReplicatorService:
         yield True
 
     @ipc_call()
-    async def prefetch(self, requests: list[BlobRequest]) -> bool:
+    async def enqueue(self, requests: list[BlobRequest]) -> bool:
         _check_parts(*requests)
-        self.fetcher.prefetch(requests[:MAX_PREFETCH_BLOBS])
+        self.fetcher.enqueue(requests[:MAX_PREFETCH_BLOBS])
         return True
 
     @ipc_stream()
@@ -205,10 +205,10 @@ class ReplicatorClient:
         """Follow an upload on another member, and yield the bytes that have arrived. Raises ReplicatorUnavailable."""
         return self._stream(ReplicatorService.follow_upload.request(upload), wait_for_server=False)
 
-    async def prefetch(self, requests: Sequence[BlobRequest]) -> bool:
+    async def enqueue(self, requests: Sequence[BlobRequest]) -> bool:
         """Queue blobs that will probably be requested soon. Return False, without raising, if the call fails."""
         for batch in message_batches(requests[:MAX_PREFETCH_BLOBS]):
-            if not await self._try_send(ReplicatorService.prefetch.request(batch)):
+            if not await self._try_send(ReplicatorService.enqueue.request(batch)):
                 return False
         return True
 

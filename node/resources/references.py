@@ -16,7 +16,7 @@ from node.errors import InvalidRequest, Problem
 from node.metadata.consistency import LinearizableReader
 from node.resources.kinds import ResourceKind
 from node.resources.plan import Key, Plan, Wanted
-from node.runtime.pacing import paced
+from node.runtime.time_slices import in_slices
 
 BATCH_SIZE = 500  # The lookups in one read.
 MAX_PROBLEMS = 20
@@ -31,7 +31,7 @@ async def check_references(
 ) -> None:
     """Raise InvalidRequest if a document names a resource that the change deletes, or newly names a missing one."""
     problems = defaultdict[Key, list[Problem]](list)  # What to report if a resource is missing.
-    async for change in paced(plan.changes, current_actor.get().share):
+    async for change in in_slices(plan.changes, current_actor.get().share):
         find_references = kinds[change.kind].references
         if not (find_references and change.after):
             continue

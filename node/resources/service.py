@@ -35,7 +35,7 @@ from node.resources.references import check_references
 from node.resources.results import result_of
 from node.resources.singletons import omitted_fields
 from node.resources.validation import find_kind, validate
-from node.runtime.pacing import paced
+from node.runtime.time_slices import in_slices
 from node.schemas.resources import (
     BLOCK_POLICY,
     MANUAL_OWNER,
@@ -139,7 +139,7 @@ class ResourceService:
     ) -> dict[Key, Wanted]:
         wanted: dict[Key, Wanted] = {}
         problems: list[Problem] = []
-        async for position, given in paced(enumerate(request.resources), current_actor.get().share):
+        async for position, given in in_slices(enumerate(request.resources), current_actor.get().share):
             project = given.project or (NO_PROJECT if given.kind == PROJECT_KIND else request.project)
             # An export has the owner `manual` for what commands have created, and its pipeline must prune those too.
             is_taken_over = request.owner and given.owner == MANUAL_OWNER and not given.holds_blocks
@@ -227,7 +227,7 @@ class ResourceService:
         self, plan: Plan, wanted: dict[Key, Wanted], reviews: list[Review], caller: Caller
     ) -> ApplyResult:
         """Return the result of a dry run, with the effective specs and the consequences for existing images."""
-        async for position, change in paced(enumerate(plan.changes), current_actor.get().share):
+        async for position, change in in_slices(enumerate(plan.changes), current_actor.get().share):
             if change.after:
                 kind = self.kinds[change.kind]
                 stored_spec = parse_spec(change.after.spec, kind.spec_type)
@@ -252,12 +252,12 @@ class ResourceService:
         sections = set(pruned_sections)
         if pruning and not pruning.project:
             sections |= {Section(kind, None) for kind in self.kinds}
-        async for key, entry in paced(wanted.items(), current_actor.get().share):
+        async for key, entry in in_slices(wanted.items(), current_actor.get().share):
             self._authorize_project(caller, key)  # A stranger must not make the gateway read many projects.
             sections |= {key.section, *self._dependencies(key, is_deletion=entry.spec is None)}
         plan = await self._read(partial(read_plan, sections))
 
-        async for key, entry in paced(wanted.items(), current_actor.get().share):
+        async for key, entry in in_slices(wanted.items(), current_actor.get().share):
             stored = plan.current.get(key)
             self._authorize_change(caller, key, entry, stored)
             if not (self.kinds[key.kind].is_account and revocations.only_disables(entry, stored)):
@@ -277,7 +277,7 @@ class ResourceService:
             self._prune(plan, wanted, pruning, caller)
         if not caller.allows(Action.MANAGE):
             self._limit_delegation(plan, caller)
-        async for position, key in paced(enumerate(plan.writes), current_actor.get().share):
+        async for position, key in in_slices(enumerate(plan.writes), current_actor.get().share):
             if self.kinds[key.kind].is_account:
                 revocations.protect(plan, key, position, wanted.get(key))
 

@@ -1,4 +1,4 @@
-"""Reads uploads that are still in progress, so that other nodes can prefetch them.
+"""Reads uploads that are still in progress, so that other nodes can follow them.
 
 This works regardless of which gateway process of this node is receiving the upload.
 """

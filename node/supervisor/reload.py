@@ -2,7 +2,7 @@
 
 Every reload replaces the gateways and the maintenance process. The metadata server and the replicator are restarted
 only for the keys that they read, because gateways have to wait for them, and because the replicator loses its SLO burn
-rates and its prefetched uploads.
+rates and the uploads that it follows.
 """
 
 from __future__ import annotations

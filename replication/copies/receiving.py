@@ -49,7 +49,7 @@ async def fetch_copies(fetcher: Fetcher, requests: Sequence[BlobRequest]) -> Asy
     with ExitStack() as stack:
         fetcher.listeners.add(on_finished)
         stack.callback(fetcher.listeners.remove, on_finished)
-        fetcher.prefetch([request for request in requests if request.priority is Priority.POLICY])
+        fetcher.enqueue([request for request in requests if request.priority is Priority.POLICY])
         for request in requests:
             try:
                 if request.priority is not Priority.POLICY:  # An empty range at the end needs the stored blob.

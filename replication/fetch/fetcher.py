@@ -274,10 +274,10 @@ class Fetcher:
     def _has_transfer(self, digest: Digest) -> bool:
         return digest in self._transfers or digest in self._queued
 
-    def prefetch(self, requests: Sequence[BlobRequest]) -> None:
-        """Queue blobs that will probably be requested soon. Projects take turns for the MAX_PREFETCH_QUEUE places.
+    def enqueue(self, requests: Sequence[BlobRequest]) -> None:
+        """Queue blobs that have no reader. Projects take turns for the places.
 
-        Requests with the priority POLICY are queued separately, and wait until the work source has no more work.
+        Those with the priority POLICY are copies, which wait until the work sources have no more work.
         """
         if copies := {request.digest: request for request in requests if request.priority is Priority.POLICY}:
             queue = _queue_of((self._copy_queue | copies).values(), MAX_COPY_QUEUE)
@@ -288,7 +288,8 @@ class Fetcher:
         known = {request.digest for request in self._prefetch_queue} if prefetches else set()
         if added := [request for request in prefetches if request.digest not in known]:
             self._prefetch_queue = deque(_queue_of([*self._prefetch_queue, *added], MAX_PREFETCH_QUEUE))
-        if copies or added:  # A push that waits for a blob repeats its request.
+
+        if copies or added:
             self.start_background()
 
     def delay_until(self, digest: Digest, task: asyncio.Task[None]) -> None:

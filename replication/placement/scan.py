@@ -356,8 +356,8 @@ def mount_sources(txn: ReadTxn, digest: Digest, target: str) -> Iterator[str]:
 def is_denied(txn: ReadTxn, region: str, digest: Digest) -> bool:
     """Return whether a residency rule denies the blob in the region.
 
-    A blob without a repository is not denied. It may come from a prefetched upload, whose repository was checked
-    when the prefetching started. Code that sends blobs to other regions must use `is_allowed` instead.
+    A blob without a repository is not denied. It may come from a push, whose repository was checked
+    with the request for its copy. Code that sends blobs to other regions must use `is_allowed` instead.
     """
     return not is_allowed(txn, region, digest) and bool(txn.repositories_with(digest, 1))
 

@@ -34,7 +34,7 @@ def test_received_ranges_match_byte_map_model(size: int, piece_bytes: int, data:
         assert pieces.received_extent(offset) == (size if missing < 0 else missing)
         assert pieces.start(pieces.index_at(offset)) <= offset < pieces.stop(pieces.index_at(offset))
     received_counts = [pieces.received_end(piece) - pieces.start(piece) for piece in range(pieces.count)]
-    assert Pieces(size, piece_bytes, received_counts).received_bytes == pieces.received_bytes
+    assert sum(received_counts) == pieces.received_bytes
 
 
 @given(st.integers(1, 60), st.integers(1, 9), st.data())

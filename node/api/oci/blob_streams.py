@@ -81,7 +81,7 @@ class BlobBody:
             self._reader.close()
 
     async def send(self, request: Request) -> None:
-        """Send the body at the client's pace. `request.send` blocks while the client is slow."""
+        """Send the body as fast as the client reads it. `request.send` blocks while the client is slow."""
         if self._opening or self._reader.is_remote:
             if not remaining_hold():
                 await request.send_body(b"", more=True)

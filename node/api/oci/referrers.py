@@ -131,6 +131,6 @@ async def _encode_in_steps(packed_annotations: bytes) -> bytes:
 
 
 async def _send_in_pieces(body: bytes, request: Request) -> None:
-    """Send the body at the client's pace, so that it counts as unsent for as long as it is in memory."""
+    """Send the body as fast as the client reads it, so that it counts as unsent while it is in memory."""
     for start in range(0, len(body), PIECE_BYTES):
         await request.send_body(body[start : start + PIECE_BYTES], more=start + PIECE_BYTES < len(body))

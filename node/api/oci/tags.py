@@ -24,7 +24,7 @@ from node.http.request import Request
 from node.http.response import JSON, Response, json_response
 from node.metadata.lease_reads import is_stale_request
 from node.registry.headers import INCOMPLETE_HEADER
-from node.runtime.pacing import paced
+from node.runtime.time_slices import in_slices
 
 Listing = Callable[[str | None, int], Awaitable[list[str]]]  # Returns up to a number of the names that follow a name.
 
@@ -79,7 +79,9 @@ async def get_catalog(context: Context, request: Request) -> Response:
         batch_size = limit
         while limit:
             names = await context.registry.repositories(after, batch_size)
-            visible += [name async for name in paced(names, request.share) if request.caller.allows(Action.LIST, name)]
+            visible += [
+                name async for name in in_slices(names, request.share) if request.caller.allows(Action.LIST, name)
+            ]
             if len(visible) >= limit or len(names) < batch_size:
                 break
             after = names[-1]

@@ -168,7 +168,7 @@ class RemoteBlobs:
     def prefetch(self, requests: Sequence[BlobRequest]) -> None:
         """Have the replicator fetch blobs that clients will probably pull soon. Best effort, in the background."""
         if requests and len(self._prefetch_tasks) < MAX_PREFETCH_TASKS:
-            self._prefetch_tasks.start(self._replicator.prefetch(requests))
+            self._prefetch_tasks.start(self._replicator.enqueue(requests))
             digests = {request.digest for request in requests}
             self._recent_prefetches |= digests
             asyncio.get_running_loop().call_later(

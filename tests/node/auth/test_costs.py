@@ -14,7 +14,7 @@ from node.auth import authenticator, kinds, rules, tokens
 from node.auth.principal import Principal
 from node.resources import service
 from node.resources.glob_limits import MAX_COSTLY_GLOBS
-from node.runtime import pacing
+from node.runtime import time_slices
 from tests.support.access import SecuredNode, headers_of
 from tests.support.management import Json, document
 
@@ -112,7 +112,7 @@ async def test_loops_over_access_checks_yield_to_other_requests(
             await asyncio.sleep(0)
 
     monkeypatch.setattr(Principal, "allows", recording_allows)
-    monkeypatch.setattr(pacing, "SLICE_SECONDS", -1)
+    monkeypatch.setattr(time_slices, "SLICE_SECONDS", -1)
     scopes = "&".join(f"scope=repository:{name}:pull" for name in NAMES)
     paths = ("repositories", "events", "events/recent", "audit/records", "quotas")
     counting = asyncio.create_task(count_rounds())

@@ -119,7 +119,7 @@ async def test_prefetch_of_a_purged_blob_stores_nothing(cluster: InProcessCluste
         )
         await us.proposer.propose(DeleteBlob(RepositoryName(REPOSITORY), digest))
 
-        us.fetcher.prefetch([request])
+        us.fetcher.enqueue([request])
         assert us.fetcher.status.transfers == 1
         await us.wait_for_downloads()
         assert not us.blobs.contains(digest)

@@ -165,7 +165,7 @@ async def test_blob_that_moved_after_planning_is_not_reported_lost(
     async with fake_peer(cluster, "ap", respond_not_found) as ap, two_regions(cluster) as (eu, us):
         digest = await eu.push(b"moved")
         await us.record_blob(b"moved", eu.store_id)
-        us.fetcher.prefetch([BlobRequest(Digest.parse(digest), len(b"moved"), (ap.store,))])
+        us.fetcher.enqueue([BlobRequest(Digest.parse(digest), len(b"moved"), (ap.store,))])
         assert await us.wait_for_blob(digest)
         assert "blob_lost" not in caplog.text
 

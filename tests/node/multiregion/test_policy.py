@@ -27,7 +27,8 @@ from consensus.state.commands.blobs import BlobDescriptor
 from consensus.system import clock
 from node import pace
 from node.metadata.consistency import LinearizableReader
-from node.replicator import placement, repair
+from node.replicator import policy as policy_controller
+from node.replicator import repair
 from tests.support.content import MIB, noise
 from tests.support.gateway.cluster import REPOSITORY, InProcessCluster, two_regions
 from tests.support.gateway.fake_peer import RangeRequest, fake_peer
@@ -84,9 +85,9 @@ async def test_lost_blobs_are_fetched_again(cluster: InProcessCluster, monkeypat
     monkeypatch.setattr(repair, "SCAN_SECONDS", 0.1)
     monkeypatch.setattr(pace, "REPAIR_SCAN", pace.Pace(0.5))
     monkeypatch.setattr(pace, "PLACEMENT_STEP", pace.Pace(1))
-    monkeypatch.setattr(placement, "TICK_SECONDS", 0.1)
-    monkeypatch.setattr(placement, "FULL_SCAN_SECONDS", 0.5)
-    monkeypatch.setattr(placement, "POLICY_CHANGE_RESCAN_SECONDS", 0.5)
+    monkeypatch.setattr(policy_controller, "TICK_SECONDS", 0.1)
+    monkeypatch.setattr(policy_controller, "FULL_SCAN_SECONDS", 0.5)
+    monkeypatch.setattr(policy_controller, "POLICY_CHANGE_RESCAN_SECONDS", 0.5)
     async with two_regions(cluster) as (eu, us):
         pushed_here, wanted_here = await us.push(b"pushed here"), await eu.push(b"wanted here")
         await eu.push(b"pushed here")
@@ -229,7 +230,7 @@ async def test_queued_fetch_is_denied_even_if_source_has_stale_policy(cluster: I
         )
         requests = await us.services.this_member.blob_requests([Digest.parse(denied), Digest.parse(allowed)])
         await set_policy([us], DENY_US)
-        us.fetcher.prefetch([*requests.values()])
+        us.fetcher.enqueue([*requests.values()])
         await until_idle(us.fetcher)
         assert (await us.has_blob(denied), await us.has_blob(allowed)) == (False, True)
         async with management_client(us) as client:

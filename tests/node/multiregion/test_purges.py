@@ -84,7 +84,7 @@ async def test_purge_stops_a_late_prefetch_of_a_push_that_never_reached_the_log(
         async def purge_with_late_prefetch(eraser: BlobEraser, digests: list[Digest]) -> int:
             if eraser.blobs.store_id == eu.store_id and eu.blobs.contains(DIGEST):
                 await us_has_erased.wait()
-                us.fetcher.prefetch([BlobRequest(DIGEST, len(SECRET), (eu.store_id,))])
+                us.fetcher.enqueue([BlobRequest(DIGEST, len(SECRET), (eu.store_id,))])
                 await until(lambda: not us.fetcher.status.transfers)
             erased = await purge(eraser, digests)
             us_has_erased.set()
@@ -104,12 +104,12 @@ async def test_member_that_has_erased_a_blob_fetches_it_only_after_a_new_push(cl
         eu.blobs.path(DIGEST).write_bytes(SECRET)
         request = BlobRequest(DIGEST, len(SECRET), (eu.store_id,))
         await BlobEraser.of(us.management).purge([DIGEST])
-        us.fetcher.prefetch([request])
+        us.fetcher.enqueue([request])
         await until(lambda: not us.fetcher.status.transfers)
         assert not us.blobs.contains(DIGEST)
 
         await us.record_blob(SECRET, eu.store_id)
-        us.fetcher.prefetch([request])
+        us.fetcher.enqueue([request])
         await us.wait_for_blob(str(DIGEST))
 
 

@@ -164,7 +164,7 @@ def test_largest_prefetch_batch_fits_into_a_message() -> None:
     (batch,) = message_batches(
         [BlobRequest(Digest.parse(LONGEST_DIGEST), LARGE, sources, bytes(size), LARGE) for size in sizes]
     )
-    assert len(rpc.ReplicatorService.prefetch.request(batch).message) <= MAX_MESSAGE_BYTES
+    assert len(rpc.ReplicatorService.enqueue.request(batch).message) <= MAX_MESSAGE_BYTES
 
 
 class RecordingReadTracker:

@@ -77,7 +77,7 @@ async def test_suspended_transfer_resumes_while_still_shutting_down(
     gate.open.set()
     async with running_fetcher(store, gate) as (fetcher, _):
         prefetched, request, other = (gate.add(noise(4 * PIECE + number)) for number in range(3))
-        fetcher.prefetch([prefetched])
+        fetcher.enqueue([prefetched])
         first = fetcher.subscribe(request, 0, 1)
         await until(lambda: first.transfer.download and first.transfer.download.pieces.received_bytes >= 4000)
         first.unsubscribe()

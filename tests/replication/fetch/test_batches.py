@@ -89,8 +89,8 @@ async def test_backlog_takes_one_request_for_each_full_batch(store: FilesystemSt
     copies = source.copies(5 * MAX_BATCH_BLOBS)
     async with batching_fetcher(store, source) as (fetcher, records):
         for _ in range(2):  # The second time, the blobs are present.
-            fetcher.prefetch(copies)
-            fetcher.prefetch(copies)
+            fetcher.enqueue(copies)
+            fetcher.enqueue(copies)
             await until_idle(fetcher)
     assert (len(source.batches), source.requests) == (5, [])
     assert [record.outcome for record in records] == ["stored"] * len(copies)
@@ -103,7 +103,7 @@ async def test_batches_are_pipelined_within_the_limit_and_projects_take_turns(st
     source.open_batches.clear()
     copies = [*source.copies(200, 16 * 1024, "flood"), *source.copies(1, 16 * 1024, "quiet")]
     async with batching_fetcher(store, source) as (fetcher, _):
-        fetcher.prefetch(copies)
+        fetcher.enqueue(copies)
         assert copies[-1].digest in fetcher._batches.digests
         link = fetcher.limiter.link_of(STORE)
         await until(lambda: len(link._waiting) + len(source.batches) == len(fetcher._batches._tasks))
@@ -122,7 +122,7 @@ async def test_batches_acquire_their_bytes_from_a_bandwidth_limit(
 
     monkeypatch.setattr(limiter, "acquire", acquire)
     async with batching_fetcher(store, source, limiter) as (fetcher, _):
-        fetcher.prefetch(source.copies(30))
+        fetcher.enqueue(source.copies(30))
         await until_idle(fetcher)
     assert acquired == [1000] * 3
 
@@ -140,7 +140,7 @@ async def test_blobs_of_a_failed_batch_get_transfers(
         monkeypatch.setattr(batches, "STALL_SECONDS", 0.01)
         source.open_batches.clear()
     async with batching_fetcher(store, source) as (fetcher, records):
-        fetcher.prefetch(source.copies(10))
+        fetcher.enqueue(source.copies(10))
         await until(lambda: len(records) == 10)
     assert has_all(store, source)
     assert len({digest for _, digest in source.requests}) == (6 if fault == "broken response" else 10)
@@ -150,9 +150,9 @@ async def test_failed_batch_does_not_turn_batches_off(store: FilesystemStore) ->
     source = BatchingSource(max_blobs=0)
     copies = source.copies(2)
     async with batching_fetcher(store, source) as (fetcher, records):
-        fetcher.prefetch(copies[:1])
+        fetcher.enqueue(copies[:1])
         await until(lambda: records)
-        fetcher.prefetch(copies[1:])
+        fetcher.enqueue(copies[1:])
         await until(lambda: len(records) == 2)
     assert len(source.batches) == 2
     assert has_all(store, source)
@@ -168,7 +168,7 @@ async def test_residency_rule_stops_a_batch(store: FilesystemStore, allowed_batc
 
     (copy,) = source.copies(1)
     async with batching_fetcher(store, source, check_allowed=check_allowed) as (fetcher, records):
-        fetcher.prefetch([copy])
+        fetcher.enqueue([copy])
         await until(lambda: records)
     assert (records[0].outcome, len(source.batches)) == ("blob_denied", allowed_batches)
     assert not store.contains(copy.digest)
@@ -181,7 +181,7 @@ async def test_blob_is_synced_before_it_is_visible(store: FilesystemStore, monke
     monkeypatch.setattr(download_files, "sync_file", lambda _: syncs.append(("file", path.exists())))
     monkeypatch.setattr(filesystem, "sync_directory", lambda directory: syncs.append((directory, path.exists())))
     async with batching_fetcher(store, source) as (fetcher, _):
-        fetcher.prefetch([copy])
+        fetcher.enqueue([copy])
         await until_idle(fetcher)
     assert syncs == [("file", False), (str(path.parent), True)]
 
@@ -195,7 +195,7 @@ async def test_purge_stops_a_blob_that_is_on_its_way(store: FilesystemStore, sto
     purged, kept = source.copies(2)
     wanted = {purged.digest, kept.digest}
     async with batching_fetcher(store, source, is_wanted=wanted.__contains__) as (fetcher, _):
-        fetcher.prefetch([purged, kept])
+        fetcher.enqueue([purged, kept])
         await until(lambda: source.batches)
         wanted.remove(purged.digest)
         discard_partial_copies(store.directory.parent, {purged.digest})
@@ -234,7 +234,7 @@ async def test_a_backlog_takes_few_batches_while_a_client_waits(store: Filesyste
     copies = source.copies(10 * MAX_BATCH_BLOBS)
     async with batching_fetcher(store, source) as (fetcher, _):
         reader = fetcher.subscribe(source.add(b"pulled"), 0, 1)
-        fetcher.prefetch(copies)
+        fetcher.enqueue(copies)
         assert len(fetcher._batches._tasks) == batches.MAX_BATCHES_BESIDE_READERS
 
         reader.unsubscribe()

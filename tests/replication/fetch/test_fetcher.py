@@ -95,7 +95,7 @@ async def test_on_demand_fetch_takes_priority_over_prefetch(
     gate = GatedSource()
     async with running_fetcher(store, gate) as (fetcher, records):
         prefetched = [gate.add(b"prefetched %d" % number) for number in range(2 * fetcher_module.MAX_PREFETCH_QUEUE)]
-        fetcher.prefetch(prefetched)
+        fetcher.enqueue(prefetched)
         assert fetcher.status.transfers == fetcher_module.BACKGROUND_TRANSFERS
         assert fetcher.status.waiting <= fetcher_module.MAX_PREFETCH_QUEUE
         assert {transfer.max_requests for transfer in transfers(fetcher)} == {16}
@@ -105,7 +105,7 @@ async def test_on_demand_fetch_takes_priority_over_prefetch(
         late = asyncio.create_task(follow(fetcher, prefetched[1]))
         await asyncio.sleep(0)
         assert [transfer.max_requests for transfer in transfers(fetcher)] == [1, 16, 16]
-        fetcher.prefetch(prefetched[:10])
+        fetcher.enqueue(prefetched[:10])
         assert fetcher.status.waiting <= fetcher_module.MAX_PREFETCH_QUEUE
         gate.open.set()
         await asyncio.gather(on_demand, late)
@@ -113,7 +113,7 @@ async def test_on_demand_fetch_takes_priority_over_prefetch(
         assert len(records) >= fetcher_module.MAX_PREFETCH_QUEUE
         assert len(gate.requests) == len(set(gate.requests))
         before = len(records)
-        fetcher.prefetch(prefetched[:10])
+        fetcher.enqueue(prefetched[:10])
         await until(lambda: not fetcher.status.transfers)
         assert len(records) == before  # These blobs are already stored.
 
@@ -337,7 +337,7 @@ async def test_transfer_is_traced_only_if_its_own_request_is(store: FilesystemSt
     traced = [replace(each, traceparent=TRACEPARENT) for each in (first, second, lost)]
     with recorded_spans() as spans:
         async with running_fetcher(store, gate) as (fetcher, records):
-            fetcher.prefetch([*traced[:2], queued, traced[2]])  # The task of a traced transfer starts `queued`.
+            fetcher.enqueue([*traced[:2], queued, traced[2]])  # The task of a traced transfer starts `queued`.
             await until(lambda: len(records) == 4)
     assert {(span.name, span.parent_id) for span in spans} == {("fetch blob", PARENT_ID)}
     errors = {span.attributes["meridian.blob.digest"]: span.error for span in spans}
@@ -362,9 +362,9 @@ async def test_one_project_leaves_transfers_and_queue_space_to_another(
         readers = [asyncio.create_task(follow(fetcher, request)) for request in flood[:3]]
         await asyncio.sleep(0)
 
-        fetcher.prefetch(flood[3:10])
-        fetcher.prefetch(flood[10:])
-        fetcher.prefetch([later])
+        fetcher.enqueue(flood[3:10])
+        fetcher.enqueue(flood[10:])
+        fetcher.enqueue([later])
         readers.append(asyncio.create_task(follow(fetcher, wanted)))
         await asyncio.sleep(0)
         assert [transfer.blob_request for transfer in transfers(fetcher)] == [*flood[:2], later, wanted]

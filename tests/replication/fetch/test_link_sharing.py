@@ -73,7 +73,7 @@ async def test_copy_finishes_while_a_reader_keeps_waiting(store: FilesystemStore
     copy = replace(source.add(noise(5 * MIB, "copy")), priority=Priority.POLICY)
     async with running_fetcher(store, source) as (fetcher, _):
         pull = fetcher.subscribe(source.add(b"pulled", AP), 0, 6)
-        fetcher.prefetch([copy])
+        fetcher.enqueue([copy])
         await until(lambda: store.contains(copy.digest))
         assert pull.transfer.failure is None
 
@@ -106,9 +106,9 @@ async def test_copies_share_one_limit_and_a_reader_does_not_wait_for_it(store: F
     source = GatedSource()
     first, second = (replace(source.add(noise(FIRST_BYTES, seed)), priority=Priority.POLICY) for seed in "ab")
     async with running_fetcher(store, source) as (fetcher, _):
-        fetcher.prefetch([first])
+        fetcher.enqueue([first])
         await until(lambda: source.requests)
-        fetcher.prefetch([second])
+        fetcher.enqueue([second])
         await until(lambda: all(transfer.requests_in_flight for transfer in transfers(fetcher)))
         assert set(source.requests) == {(EU, first.digest)}
 

@@ -21,10 +21,10 @@ async def test_denied_blobs_are_dropped_in_flight_and_in_queue(store: Filesystem
             raise StoreFailed("denied")
 
     async with running_fetcher(store, gate, check_allowed=check_allowed) as (fetcher, records):
-        fetcher.prefetch([in_flight])
+        fetcher.enqueue([in_flight])
         await until(lambda: gate.requests)
         denied |= {in_flight.digest, queued.digest}
-        fetcher.prefetch([queued, allowed])
+        fetcher.enqueue([queued, allowed])
         gate.open.set()
         await until_idle(fetcher)
     assert [store.contains(each.digest) for each in (in_flight, queued, allowed)] == [False, False, True]
@@ -44,7 +44,7 @@ async def test_residency_is_checked_again_before_commit(store: FilesystemStore) 
             raise StoreFailed("denied")
 
     async with running_fetcher(store, gate, check_allowed=check_allowed) as (fetcher, _):
-        fetcher.prefetch([empty_blob])
+        fetcher.enqueue([empty_blob])
         await until_idle(fetcher)
     assert checked == [empty_blob.digest] * 2
     assert not store.contains(empty_blob.digest)

@@ -91,7 +91,7 @@ async def test_report_shows_running_and_finished_transfers(
         prefetched = [gate.add(b"ahead %d" % number, OTHER) for number in range(4)]
         reader = asyncio.create_task(follow(fetcher, request))
         await asyncio.sleep(0)
-        fetcher.prefetch(prefetched)
+        fetcher.enqueue(prefetched)
         await until(lambda: report(fetcher).transfers[0].sources)
         result = report(fetcher)
         first = result.transfers[0]

@@ -85,7 +85,7 @@ async def test_small_image_is_requested_at_once_in_two_windows_per_connection(
     source = DistantSource()
     blobs = [source.add(noise(size, f"layer {number}")) for number, size in enumerate((300, *sizes))]
     async with striping_fetcher(store, source) as fetcher:
-        fetcher.prefetch(blobs)
+        fetcher.enqueue(blobs)
         config_reader = asyncio.create_task(follow(fetcher, blobs[0]))
         await until(lambda: source.requested_bytes == 300 + sum(sizes))  # No response has arrived yet.
         assert len(source.ranges) <= CONNECTIONS
@@ -112,7 +112,7 @@ async def test_only_small_distant_blobs_are_striped(
 ) -> None:
     source = DistantSource(rtt=rtt)
     async with striping_fetcher(store, source) as fetcher:
-        fetcher.prefetch([replace(source.add(noise(size_bytes, "blob")), priority=priority, is_for_cache=True)])
+        fetcher.enqueue([replace(source.add(noise(size_bytes, "blob")), priority=priority, is_for_cache=True)])
         await until(lambda: source.requested_bytes >= size_bytes)
         assert len(source.ranges) == requests
 
@@ -120,7 +120,7 @@ async def test_only_small_distant_blobs_are_striped(
 async def test_copies_do_not_enlarge_the_stripes_of_a_pull(store: FilesystemStore) -> None:
     source = DistantSource()
     async with striping_fetcher(store, source) as fetcher:
-        fetcher.prefetch([replace(source.add(noise(3 * MIB, "copy")), priority=Priority.POLICY)])
+        fetcher.enqueue([replace(source.add(noise(3 * MIB, "copy")), priority=Priority.POLICY)])
         await until(lambda: source.requested_bytes == 3 * MIB)
         source.ranges.clear()
         fetcher.subscribe(source.add(noise(10**6, "pulled")), 0, 10**6)
@@ -204,11 +204,11 @@ async def test_backlog_on_a_path_with_a_long_queue_is_not_striped(store: Filesys
     for _ in range(4):
         limiter.link_of(STORE).record_round_trip(latency, 0.08)
     async with striping_fetcher(store, source, limiter) as fetcher:
-        fetcher.prefetch([source.add(noise(100_000, "first"))])
+        fetcher.enqueue([source.add(noise(100_000, "first"))])
         await until(lambda: source.requested_bytes == 100_000)
         assert len(source.ranges) > 1  # The delays may be from before a pause.
         source.ranges.clear()
-        fetcher.prefetch([source.add(noise(100_000, "second"))])
+        fetcher.enqueue([source.add(noise(100_000, "second"))])
         await until(lambda: source.requested_bytes == 100_000)
         assert (len(source.ranges) > 1) == is_striped
 
@@ -217,9 +217,9 @@ async def test_work_for_a_waiting_push_does_not_read_the_state_for_each_transfer
     source = DistantSource()
     blobs = [source.add(noise(100_000, f"layer {number}")) for number in range(8)]
     async with striping_fetcher(store, source) as fetcher:
-        fetcher.prefetch(blobs)
+        fetcher.enqueue(blobs)
         fetcher._max_stripes = max_stripes = Mock(return_value=MAX_STRIPES)
-        fetcher.prefetch(blobs[:1])
+        fetcher.enqueue(blobs[:1])
         assert max_stripes.call_count == 0
         fetcher.subscribe(blobs[0], 0, 1)
         assert max_stripes.call_count == 1

@@ -74,7 +74,7 @@ async def test_planned_transfers_pause_for_prefetch_and_on_demand(store: Filesys
     work_source = FakeWorkSource(deque(planned))
     async with running_fetcher(store, gate, work_source=work_source) as (fetcher, _):
         fetcher.start_background()
-        fetcher.prefetch(prefetched)
+        fetcher.enqueue(prefetched)
         assert [transfer.blob_request for transfer in transfers(fetcher)] == [*planned[:2], *prefetched[:2]]
         assert [transfer.max_requests for transfer in transfers(fetcher)] == [0, 0, 16, 16]  # the first two pause
         on_demand = asyncio.create_task(follow(fetcher, planned[1]))
@@ -96,7 +96,7 @@ async def test_planned_transfers_are_suspended_at_limit_and_resumed(
     work_source = FakeWorkSource(deque(planned))
     async with running_fetcher(store, gate, work_source=work_source) as (fetcher, records):
         fetcher.start_background()
-        fetcher.prefetch([gate.add(b"ahead %d" % number) for number in range(2)])
+        fetcher.enqueue([gate.add(b"ahead %d" % number) for number in range(2)])
         on_demand = [asyncio.create_task(follow(fetcher, gate.add(b"on demand %d" % number))) for number in range(2)]
         await asyncio.sleep(0)
         assert not {*planned} & {transfer.blob_request for transfer in transfers(fetcher)}
@@ -212,7 +212,7 @@ async def test_planned_and_prefetch_transfers_are_bounded_separately(
     gate.open.set()
     work_source = FakeWorkSource(deque(gate.add(b"planned %d" % number, OTHER) for number in range(40)), tries=99)
     async with running_fetcher(store, gate, work_source=work_source) as (fetcher, _):
-        fetcher.prefetch(
+        fetcher.enqueue(
             [gate.add(b"left %d" % number, OTHER) for number in range(fetcher_module.MAX_BACKGROUND_TRANSFERS)]
         )
         for _ in range(5):

@@ -154,7 +154,7 @@ async def _listable[Row: (catalog.ListedRepository, queries.LastDeletion)](
     granted = {first_segment(glob) for glob in services.caller.granted_globs(Action.LIST)}
     while (start := _next_granted(granted, after)) is not None:
         batch = await services.read(partial(read_batch, after=start, limit=batch_size, prefix=prefix))
-        rows += [row async for row in services.paced(batch) if services.caller.allows(Action.LIST, row.name)]
+        rows += [row async for row in services.in_slices(batch) if services.caller.allows(Action.LIST, row.name)]
         if len(rows) > query.limit or len(batch) < batch_size:
             break
         after = batch[-1].name

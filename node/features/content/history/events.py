@@ -243,7 +243,7 @@ async def _read_page(services: Services, query: EventQuery) -> EventPage:
     else:
         projects = _visible_projects(services.caller)
         names, until = await services.read(partial(events.upcoming_repositories, after=after, projects=projects))
-        wanted = {name async for name in services.paced(names) if _is_wanted(services.caller, query, name)}
+        wanted = {name async for name in services.in_slices(names) if _is_wanted(services.caller, query, name)}
         read = partial(read, is_visible=wanted.__contains__, until=until, projects=projects)
         if not query.repositories:
             read = partial(read, is_own_resource=partial(maintains_resource, services.resources, services.caller))
@@ -338,7 +338,7 @@ async def _to_records(services: Services, found: list[events.Event]) -> list[Eve
     """Return the records of the events, or only of the first ones if their values are large."""
     readable = [
         event.cursor
-        async for event in services.paced(found)
+        async for event in services.in_slices(found)
         if event.type.startswith(_TYPES_WITH_VALUES)
         if may_read_values(services.resources, services.caller, event.resource)
     ]
@@ -349,7 +349,8 @@ async def _to_records(services: Services, found: list[events.Event]) -> list[Eve
 
     keys = await _keys_of(services, found)
     return [
-        _to_record(services.caller, event, keys, changes.get(event.cursor, ())) async for event in services.paced(found)
+        _to_record(services.caller, event, keys, changes.get(event.cursor, ()))
+        async for event in services.in_slices(found)
     ]
 
 

@@ -155,11 +155,11 @@ async def find_key_warnings(services: Services, project: str | None) -> tuple[Ke
         return state, state.accounts.values() if project is None else programs_in(txn, state, project)
 
     state, accounts = await services.read(read)
-    keys = [key async for account in services.paced(accounts) for key in keys_of([account])]
+    keys = [key async for account in services.in_slices(accounts) for key in keys_of([account])]
     expiring_ids = tuple(key.credential.id for key in keys if _expires_soon(state, key))
     uses = await find_last_uses(services.read, services.cluster, expiring_ids)
 
-    statuses = [status_of(state, key, uses) async for key in services.paced(keys)]
+    statuses = [status_of(state, key, uses) async for key in services.in_slices(keys)]
     return tuple(status for status in statuses if status.warning)
 
 

@@ -357,7 +357,7 @@ async def _warnings(
         )
 
     state = await services.read(services.access.load)
-    others = [account async for account in services.paced(state.accounts.values()) if account.name != principal]
+    others = [account async for account in services.in_slices(state.accounts.values()) if account.name != principal]
     known = [account.name for account in others if principal in password_creators(account)]
     if known:
         warnings.append(f"{principal} set the current password of {_some(known)}, which should be changed")
@@ -427,7 +427,7 @@ async def created_keys(
     revoked: list[KeyStatus] = []
     for _ in range(REVOCATION_ROUNDS):
         state, programs = await services.read(read)
-        keys = [key async for key in services.paced(keys_of(programs)) if is_selected(state, key)]
+        keys = [key async for key in services.in_slices(keys_of(programs)) if is_selected(state, key)]
         statuses = [status_of(state, key) for key in keys]
         if not revoke or not keys:
             return (*revoked, *statuses)

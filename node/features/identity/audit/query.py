@@ -226,7 +226,7 @@ async def list_audit_records(services: Services, query: AuditQuery) -> AuditPage
     files_until_ms = None if query.resource else min(until_ms, cursor.end_ms)
     scans, unreachable = await _scan_sources(services, search, files_until_ms)
     for scan in scans.values():
-        scan.records[:] = [scanned async for scanned in services.paced(scan.records) if is_listed(scanned.record)]
+        scan.records[:] = [scanned async for scanned in services.in_slices(scan.records) if is_listed(scanned.record)]
 
     oldest = _take_oldest(list(scans.values()), query.limit)
     records = tuple(map(redact, oldest))

@@ -174,7 +174,7 @@ async def list_projects(services: Services, query: ProjectsQuery) -> Page[Projec
 
     found = await read_in_background(services, read)
     state = await services.read(services.access.load)
-    summaries = [_summary(services, state, stored) async for stored in services.paced(found)]
+    summaries = [_summary(services, state, stored) async for stored in services.in_slices(found)]
     return page_of(summaries, query.limit, lambda project: project.name)
 
 

@@ -116,7 +116,7 @@ async def list_consumers(services: Services, query: DigestSearch) -> ImageConsum
 async def collect_consumers(services: Services, repositories: Sequence[str], digest: Digest) -> ImageConsumers:
     """Return the consumers of a manifest in some repositories, as far as the caller may see them."""
     may_audit = services.caller.repository_filter(Action.AUDIT)
-    audited = [name async for name in services.paced(repositories) if may_audit(name)]
+    audited = [name async for name in services.in_slices(repositories) if may_audit(name)]
     hidden = tuple(sorted({*repositories} - {*audited})[:MAX_REPOSITORIES])
     if not audited:
         return ImageConsumers(None, hidden, (), is_truncated=False)

@@ -98,7 +98,7 @@ async def restore_tags(services: Services, request: TagSelection) -> RollbackRes
 
 async def _authorize(services: Services, request: TagSelection, purpose: Purpose, *actions: Action) -> _Expected:
     expected: _Expected = {}
-    async for selected in services.paced(request.tags):
+    async for selected in services.in_slices(request.tags):
         name = _Name(RepositoryName.parse(selected.repository), Tag.parse(selected.tag))
         require_access(services.requester(purpose), selected.repository, *actions)
         if expected.setdefault(name, selected.digest) != selected.digest:

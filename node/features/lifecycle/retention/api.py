@@ -224,7 +224,7 @@ async def undo_retention_run(services: Services, request: UndoRequest) -> UndoRe
     while removals := await read_in_background(services, partial(read_removals, after=cursor)):
         cursor = removals[-1].cursor
         found.update(project_of(removal.repository) for removal in removals)
-        wanted = [removal async for removal in services.paced(removals) if is_wanted(removal.repository)]
+        wanted = [removal async for removal in services.in_slices(removals) if is_wanted(removal.repository)]
         for repository, group in groupby(wanted, key=lambda removal: removal.repository):
             steps = [_step(removal) for removal in group]
             attempted[project_of(repository)] += len(steps)

@@ -136,7 +136,7 @@ async def list_quotas(services: Services, query: QuotaQuery) -> Page[QuotaStatus
         caller.authorize(Action.PULL, repositories_of(query.project))
 
     projects = [query.project] if query.project else await services.read(_limited_projects)
-    later_names = services.paced(name for name in projects if name > query.after)
+    later_names = services.in_slices(name for name in projects if name > query.after)
     names = [name async for name in later_names if sees_all or caller.allows(Action.PULL, repositories_of(name))]
     statuses = await services.read(lambda txn: list(quota_statuses(txn, names[: query.limit + 1])))
     return page_of(statuses, query.limit, lambda status: status.name)

@@ -34,7 +34,7 @@ from node.cluster.client import UnreachableMember
 from node.cluster.members import count_stores
 from node.cluster.roles import full_regions, limited_regions
 from node.features.placement.replication.denials import DESTINATION_KINDS, check_new_denials
-from node.features.placement.replication.placement import patterns_without_region, policy_warnings, warning_lines
+from node.features.placement.replication.policy_checks import patterns_without_region, policy_warnings, warning_lines
 from node.resources.kinds import KindGroup, ResourceKind, Review
 from node.schemas.replication import MemberPlan, PolicyDraft
 from node.schemas.resources import StateSource

@@ -28,7 +28,7 @@ from node.features.placement.replication.explain import (
     member_blob_status,
     member_image_status,
 )
-from node.features.placement.replication.placement import explain_placement, policy_warnings, warning_lines
+from node.features.placement.replication.policy_checks import explain_placement, policy_warnings, warning_lines
 from node.features.placement.replication.queries import attached_blobs
 from node.features.placement.replication.schemas import (
     BlobStatus,

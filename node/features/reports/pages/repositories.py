@@ -18,7 +18,7 @@ from node.features.identity.projects.pages import find_project
 from node.features.lifecycle.repositories.pages import repository_heading
 from node.features.lifecycle.rules.pages import find_quota
 from node.features.placement.replication.api import locate_images
-from node.features.placement.replication.placement import completeness
+from node.features.placement.replication.policy_checks import completeness
 from node.features.placement.replication.schemas import ImageStatus, MemberImageStatus
 from node.features.reports.pulls import PullCounts, count_pulls
 from node.features.reports.verdicts import ImageVerdict, list_verdicts

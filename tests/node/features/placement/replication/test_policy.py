@@ -24,7 +24,7 @@ from consensus.model.policy import (
 )
 from consensus.state.read.rows import ResourceRows
 from consensus.state.read.view import ReadTxn
-from node.features.placement.replication import placement
+from node.features.placement.replication import policy_checks
 from node.features.placement.replication.policy import review_policy
 from node.resources.kinds import Review
 from tests.support.consensus.policies import write_policy
@@ -216,14 +216,14 @@ async def test_review_of_largest_policy_is_bounded_and_leaves_event_loop_free(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The test counts matching steps and the CPU time of the loop's thread, which other processes do not affect."""
-    monkeypatch.setattr(placement, "MAX_MATCH_STEPS", 500_000)
+    monkeypatch.setattr(policy_checks, "MAX_MATCH_STEPS", 500_000)
     rows: ResourceRows = [(each.kind, each.name, each.spec or b"") for each in write_policy(largest_policy()).writes]
     before = [row for row in rows if row[:2] != ("BandwidthLimit", "rule-000")]
     steps, matches = Counter[bool](), globs._Automaton.matching
 
     def counting_matches(automaton: globs._Automaton, name: str) -> list[str]:
         steps[asyncio._get_running_loop() is not None] += len(name)
-        assert steps.total() <= 4 * placement.MAX_MATCH_STEPS  # Two checks of each of the two policies.
+        assert steps.total() <= 4 * policy_checks.MAX_MATCH_STEPS  # Two checks of each of the two policies.
         return matches(automaton, name)
 
     monkeypatch.setattr(globs._Automaton, "matching", counting_matches)

@@ -6,7 +6,7 @@ import pytest
 
 from consensus.model import globs
 from consensus.model.policy import DurabilityRule, ReplicationPolicy, ReplicationRule, ResidencyRule
-from node.features.placement.replication.placement import policy_warnings
+from node.features.placement.replication.policy_checks import policy_warnings
 from replication.placement import rules
 from tests.support.work.steps import record_calls
 

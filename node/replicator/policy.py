@@ -36,7 +36,7 @@ from node.metadata.consistency import CatchUpStatus
 from node.metadata.jobs import run_with_restarts
 from node.metadata.watch import FALLBACK_SECONDS, MEMBERSHIP, StateWatch
 from node.replicator.backlog_estimate import BacklogEstimator
-from node.replicator.prefetch import PREFETCH_PRIORITY, Prefetcher
+from node.replicator.enqueue import PREFETCH_PRIORITY, Prefetcher
 from node.storage.base import NodeStore
 from node.telemetry import metrics
 from replication.fetch.ratelimit import BandwidthLimiter
@@ -69,7 +69,7 @@ class _ScanResult(NamedTuple):
     is_restarted: bool = False
 
 
-class PlacementController:
+class PolicyController:
     """The WorkSource for the replication policy. It also applies the policy's bandwidth limits to `limiter`.
 
     The blobs that `prefetcher` plans are fetched too. `get_status` may raise LogUnavailable.

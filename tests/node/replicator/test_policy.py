@@ -13,6 +13,7 @@ from unittest.mock import AsyncMock
 
 import apsw
 import pytest
+from node.replicator.enqueue import Prefetcher
 
 from consensus.model.manifest import OCI_INDEX, OCI_MANIFEST
 from consensus.model.members import Member, Membership, Role
@@ -26,9 +27,8 @@ from consensus.system import clock
 from node import pace
 from node.metadata.progress import LeaderStatus, Progress
 from node.metadata.watch import StateWatch
-from node.replicator import placement
-from node.replicator.placement import PlacementController
-from node.replicator.prefetch import Prefetcher
+from node.replicator import policy as policy_controller
+from node.replicator.policy import PolicyController
 from node.storage.filesystem import FilesystemStore
 from replication.fetch.ratelimit import UNLIMITED, BandwidthLimiter
 from replication.fetch.sources import Priority
@@ -69,7 +69,7 @@ class RegionNode:
     def __post_init__(self) -> None:
         prefetcher = Prefetcher("us", self.directory / "pull-model", self.store)
         config = SimpleNamespace(node=SimpleNamespace(name="us-1", region="us"), data=self.directory)
-        self.controller = PlacementController(config, self.store, self.limiter, prefetcher, self.get_status)
+        self.controller = PolicyController(config, self.store, self.limiter, prefetcher, self.get_status)
 
     async def get_status(self) -> RegionNode:
         return self
@@ -203,7 +203,7 @@ async def test_policy_change_schedules_second_scan_for_late_deletions(
     us.node.apply(replace_policy(us.node.views, ReplicationPolicy(rules=(URGENT,))))
     assert await us.fetch_planned() == []
     us.store.path(typed_digest(b"image")).unlink()
-    now += placement.POLICY_CHANGE_RESCAN_SECONDS - 1
+    now += policy_controller.POLICY_CHANGE_RESCAN_SECONDS - 1
     assert await us.fetch_planned() == []
     now += 1
     assert await us.fetch_planned(b"image") == [typed_digest(b"image")]
@@ -353,7 +353,7 @@ async def test_rule_of_a_project_scans_only_that_project(us: RegionNode, monkeyp
     project = project_of(APP.value)
     spec = b'{"repositories":["%b/**"],"regions":["us"]}' % project.encode()
     us.node.apply(WriteResources((ResourceWrite("ReplicationRule", f"{project}/own", spec),)))
-    monkeypatch.setattr(PlacementController, "_adopt_policy", None)
+    monkeypatch.setattr(PolicyController, "_adopt_policy", None)
     await us.plan()
     assert not us.controller.report.complete
     assert {*await us.fetch_planned(*contents, b"layer")} == {*map(typed_digest, (*contents, b"layer"))}

@@ -15,7 +15,7 @@ SLICE_SECONDS = 0.002
 _turns = WeakKeyDictionary[asyncio.AbstractEventLoop, FairQueue]()
 
 
-async def paced[T](items: Iterable[T], share: str) -> AsyncIterator[T]:
+async def in_slices[T](items: Iterable[T], share: str) -> AsyncIterator[T]:
     """Yield the items, and let other tasks run whenever the loop over them has taken SLICE_SECONDS.
 
     Only one paused loop continues in each round of the event loop, and the shares take turns. Other requests therefore

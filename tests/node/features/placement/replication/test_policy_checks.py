@@ -3,7 +3,7 @@
 import pytest
 
 from consensus.model.policy import DurabilityRule, ReplicationPolicy, ResidencyRule
-from node.features.placement.replication.placement import unsatisfiable_durability
+from node.features.placement.replication.policy_checks import unsatisfiable_durability
 
 
 @pytest.mark.parametrize(

@@ -63,7 +63,7 @@ class InventoryReader:
     """
 
     def __init__(self, file: Path) -> None:
-        self._connection = _connect(file, "ro")
+        self._connection = sqlite.connect(file, "ro", busy_seconds=_BUSY_SECONDS)
 
     def close(self) -> None:
         """Close the connection. Calling this more than once is safe."""
@@ -172,7 +172,7 @@ class Inventory(InventoryReader):
         return cls(file, store)
 
     def __init__(self, file: Path, store: StoreId) -> None:
-        self._connection = _connect(file, "rwc")
+        self._connection = sqlite.connect(file, "rwc", busy_seconds=_BUSY_SECONDS)
         try:
             self._connection.execute("PRAGMA journal_mode = WAL")
             self._connection.execute("PRAGMA synchronous = OFF")
@@ -275,7 +275,3 @@ class Inventory(InventoryReader):
         if row := self._connection.execute(query, (MAX_TOMBSTONES,)).fetchone():
             self._connection.execute("DELETE FROM local_blobs WHERE NOT present AND sequence <= ?", row)
             self._connection.execute("UPDATE meta SET compacted = ?", row)
-
-
-def _connect(file: Path, mode: str) -> sqlite.Connection:
-    return sqlite.connect(file, mode, busy_seconds=_BUSY_SECONDS)

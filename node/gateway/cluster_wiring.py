@@ -126,13 +126,7 @@ def _remote_blobs(
     stack.push_async_callback(reachability.close)
 
     remote_blobs = RemoteBlobs(
-        replicator,
-        passthroughs,
-        blobs=blobs,
-        downloads=downloads,
-        cached_locations=cached_locations,
-        any_delivers=reachability.any_delivers,
-        find_source=reachability.find_source,
+        replicator, passthroughs, reachability, blobs=blobs, downloads=downloads, cached_locations=cached_locations
     )
     stack.push_async_callback(remote_blobs.close)
     return remote_blobs

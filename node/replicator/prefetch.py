@@ -114,7 +114,7 @@ class Prefetcher:
 
         newest_first = reversed(self._model.due(clock.wall_ms()))
         due = in_turns(newest_first, lambda scheduled: project_of(scheduled.pattern.repository))[:BATCH_SIZE]
-        missing = await read_local(partial(self._missing_blobs, due)) if due else []
+        missing = await read_local(lambda txn: [self._missing_blobs(entry, txn) for entry in due]) if due else []
         for scheduled, blobs in zip(due, missing, strict=True):
             if blobs:
                 self._model.mark_started(scheduled)
@@ -154,17 +154,8 @@ class Prefetcher:
             self._index = saved.index
             self._read_at_ms = saved.read_at_ms
 
-    def _missing_blobs(self, due: Iterable[ScheduledPrefetch], txn: ReadTxn) -> list[list[PlannedFetch]]:
-        """Return the missing blobs of each image, under the policy in this transaction.
-
-        The policy is read again, because a later push may be eligible only under an older policy.
-        """
-        policy = txn.policy().policy
-        return [self._missing_blobs_of(scheduled, policy, txn) for scheduled in due]
-
-    def _missing_blobs_of(
-        self, scheduled: ScheduledPrefetch, policy: ReplicationPolicy, txn: ReadTxn
-    ) -> list[PlannedFetch]:
+    def _missing_blobs(self, scheduled: ScheduledPrefetch, txn: ReadTxn) -> list[PlannedFetch]:
+        policy = txn.policy().policy  # It may have changed since the push.
         repository = scheduled.pattern.repository
         rule = prefetch_rule(policy, repository, self._region)
         if rule is None or not allows_prefetch(policy, repository, self._region):

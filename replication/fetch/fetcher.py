@@ -174,7 +174,7 @@ class Fetcher:
             pid=os.getpid(),
             transfers=len(transfers) + len(self._batches.digests),
             subscriptions=self._readers.total(),
-            requests_in_flight=sum(transfer.requests_in_flight for transfer in transfers),
+            requests_in_flight=sum(len(transfer.requests) for transfer in transfers),
             waiting=len(self._prefetch_queue),
         )
 

@@ -131,7 +131,7 @@ class FetchStats:
         )
 
     def _describe(self, transfer: Transfer, names: Mapping[str, str]) -> TransferReport:
-        requests = transfer.requests_by_store
+        requests = Counter(request.source for request in transfer.requests)
         return TransferReport(
             digest=str(transfer.blob_request.digest),
             size_bytes=transfer.blob_request.size_bytes,
@@ -142,7 +142,7 @@ class FetchStats:
             bytes_per_second=round(self._meters[transfer].rate, 1),
             seconds=round(clock.monotonic() - transfer.started_at, 3),
             readers=len(transfer.subscriptions),
-            requests=transfer.requests_in_flight,
+            requests=len(transfer.requests),
             sources=tuple(
                 SourceReport(store=store, member=names.get(store, ""), requests=requests[store])
                 for store in sorted({*requests, *transfer.used_sources})

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, suppress
 from functools import partial
@@ -124,7 +124,7 @@ class Transfer(TransferProgress):
         self._limiter = limiter or BandwidthLimiter()
         self._delta = Delta(blob_request, delta, self.by_source)
         self._wakeup = asyncio.Event()
-        self._requests: dict[RangeRequest, asyncio.Task[None]] = {}
+        self.requests: dict[RangeRequest, asyncio.Task[None]] = {}
         self._striped_spans: set[int] = set()
         self._writes = TaskSet()  # Each outlasts a cancelled request, so that no second writer starts on its piece.
         self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -133,16 +133,6 @@ class Transfer(TransferProgress):
         self._needs_whole_pieces = False  # A corrupt part was assembled from several sources.
         self._disk_failure: StoreError | None = None
         self._last_error = "no other store is known to have the blob"
-
-    @property
-    def requests_in_flight(self) -> int:
-        """The number of range requests in flight."""
-        return len(self._requests)
-
-    @property
-    def requests_by_store(self) -> Counter[StoreId]:
-        """The number of range requests in flight to each store."""
-        return Counter(request.source for request in self._requests)
 
     @property
     def priority(self) -> Priority:
@@ -209,7 +199,8 @@ class Transfer(TransferProgress):
         self.resumed_bytes = download.pieces.received_bytes
         self._unverified_sources.update((piece, {None}) for piece in download.pieces.unverified_pieces())
         self.download = download
-        self.streams_unverified = not download.pieces.verifiable and _is_too_large_to_wait_for(blob_request.size_bytes)
+        is_large = blob_request.size_bytes > MAX_HELD_BACK_BYTES or not parts.part_count(blob_request.size_bytes)
+        self.streams_unverified = is_large and not download.pieces.verifiable
         self.notify()
 
         resumable = False
@@ -240,13 +231,15 @@ class Transfer(TransferProgress):
 
     async def _receive(self, download: Download) -> None:
         scheduler = self._create_scheduler(download)
-        _set_span_size(download, scheduler, self._initial_span_bytes(download, scheduler))
+        download.split(self._initial_span_bytes(download, scheduler))
+        scheduler.pieces = download.spans
         hash_task = asyncio.get_running_loop().create_task(self._hash_prefix(download))
         try:
             while not download.pieces.complete:
                 if self._needs_whole_pieces and not _uses_whole_pieces(download):
                     await self._cancel_requests()
-                    _set_span_size(download, scheduler, download.pieces.piece_bytes)
+                    download.split(download.pieces.piece_bytes)
+                    scheduler.pieces = download.spans
                 self._dispatch(download, scheduler)
 
                 now = clock.monotonic()
@@ -276,9 +269,9 @@ class Transfer(TransferProgress):
 
     async def _cancel_requests(self) -> None:
         """Cancel all range requests and wait for their writes, which cancellation does not interrupt."""
-        for request in self._requests:
+        for request in self.requests:
             request.invalidated = True
-        await cancel_all(self._requests.values())
+        await cancel_all(self.requests.values())
         await self._writes.wait()
 
     def _dispatch(self, download: Download, scheduler: RangeScheduler) -> None:
@@ -291,14 +284,14 @@ class Transfer(TransferProgress):
         if self._disk_failure:
             raise self._disk_failure
         for request in scheduler.requests_to_cancel(now):
-            self._requests[request].cancel()
+            self.requests[request].cancel()
 
         waits_for_matches = self._delta.is_worth_waiting_for and not self.subscriptions
         scheduler.max_requests = 0 if waits_for_matches else self.max_requests
         scheduler.add_sources(self._advertised.poll(now, exhausted=scheduler.is_exhausted(now)))
         needed_offsets = self.needed_offsets(download)
         while new_request := scheduler.next(needed_offsets, now):
-            self._requests[new_request] = asyncio.create_task(self._run_request(download, scheduler, new_request))
+            self.requests[new_request] = asyncio.create_task(self._run_request(download, scheduler, new_request))
 
     def _create_scheduler(self, download: Download) -> RangeScheduler:
         """Create the scheduler for the download.
@@ -346,7 +339,7 @@ class Transfer(TransferProgress):
             cause = self._cancellation_cause(scheduler, request)
             raise
         finally:
-            del self._requests[request]
+            del self.requests[request]
             # Discard the unverified bytes, so that the next attempt has a single source too.
             if request.piece in scheduler.suspect_pieces:
                 request.invalidated = True
@@ -379,7 +372,7 @@ class Transfer(TransferProgress):
     ) -> AsyncIterator[_Slice]:
         """Wait until the next slice of the span may be requested. Bytes from a base need no bandwidth."""
         matches = self._delta.matches
-        parallel = len(self._requests) if stripe_count == 1 else stripes.MAX_STRIPES // stripe_count
+        parallel = len(self.requests) if stripe_count == 1 else stripes.MAX_STRIPES // stripe_count
         slice_bytes = self._limiter.request_bytes(self, request.source, parallel)
         count = min(matches.gap_bytes(request.position, span_stop), slice_bytes)
 
@@ -469,9 +462,11 @@ class Transfer(TransferProgress):
                     if _uses_whole_pieces(download):  # With spans, other sources may have sent the following bytes.
                         self._unverified_sources[piece] = {origin}
 
+                # Spans arrive in any order, so they can hold bytes anywhere in the piece.
+                data_end = pieces.received_end(piece) if _uses_whole_pieces(download) else pieces.stop(piece)
                 if not is_valid:
                     self._handle_corrupt_part(download, scheduler, piece)
-                elif not _may_have_unverified_bytes(download, piece):
+                elif pieces.verified_end(piece) == data_end:
                     self._unverified_sources.pop(piece)
 
                 # Otherwise there are no new bytes to read or hash.
@@ -533,22 +528,5 @@ class Transfer(TransferProgress):
             raise
 
 
-def _is_too_large_to_wait_for(size_bytes: int) -> bool:
-    return size_bytes > MAX_HELD_BACK_BYTES or not parts.part_count(size_bytes)
-
-
-def _set_span_size(download: Download, scheduler: RangeScheduler, span_bytes: int) -> None:
-    """Change the span size. No request may be in flight."""
-    download.split(span_bytes)
-    scheduler.pieces = download.spans
-
-
 def _uses_whole_pieces(download: Download) -> bool:
     return download.spans.piece_bytes == download.pieces.piece_bytes
-
-
-def _may_have_unverified_bytes(download: Download, piece: int) -> bool:
-    pieces = download.pieces
-    # Spans arrive in any order, so they can hold bytes anywhere in the piece.
-    data_end = pieces.received_end(piece) if _uses_whole_pieces(download) else pieces.stop(piece)
-    return pieces.verified_end(piece) != data_end

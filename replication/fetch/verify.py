@@ -3,19 +3,12 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Any
 
 from consensus.model import parts
 from consensus.model.names import Digest
 from consensus.model.parts import PART_DIGEST_BYTES, new_hasher, part_at, part_digest, part_start, part_stop
-
-
-class _Hash(Protocol):
-    def update(self, chunk: memoryview, /) -> object: ...
-
-    def digest(self) -> bytes: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,25 +40,15 @@ class PartDigests:
         """Return the end (exclusive) of the part that contains `offset`."""
         return min(part_stop(part_at(offset)), self.size_bytes) if self.parts else self.size_bytes
 
-    def new_hash(self) -> _Hash:
+    def new_hash(self) -> Any:
         """Return a new hash object for one part."""
-        return _PartHash() if self.parts else hashlib.new(self.digest.algorithm)
+        return new_hasher() if self.parts else hashlib.new(self.digest.algorithm)
 
-    def expected(self, offset: int) -> bytes:
-        """Return the expected digest of the part that contains `offset`."""
+    def matches(self, offset: int, part_hash: Any) -> bool:
+        """Return whether a result of `new_hash` has hashed the part that contains `offset`."""
         if not self.parts:
-            return bytes.fromhex(self.digest.hex)
-        start = part_at(offset) * PART_DIGEST_BYTES
-        return self.parts[start : start + PART_DIGEST_BYTES]
-
-
-class _PartHash:
-    def __init__(self) -> None:
-        self._hasher = new_hasher()
-        self.update: Callable[[memoryview], object] = self._hasher.update
-
-    def digest(self) -> bytes:
-        return part_digest(self._hasher)
+            return bool(part_hash.hexdigest() == self.digest.hex)
+        return self.parts.startswith(part_digest(part_hash), part_at(offset) * PART_DIGEST_BYTES)
 
 
 class Verifier:
@@ -96,7 +79,7 @@ class Verifier:
         return True
 
     def _finish_part(self) -> bool:
-        is_valid = self._hash.digest() == self._digests.expected(self.verified_end)
+        is_valid = self._digests.matches(self.verified_end, self._hash)
         if is_valid:
             self.verified_end = self.position
         self.position = self.verified_end

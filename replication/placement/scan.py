@@ -80,10 +80,6 @@ class _RulePlan(NamedTuple):
     is_truncated: bool
 
 
-def ignore_push(requirement: RegionRequirement, missing: list[PlannedFetch]) -> None:
-    """Do nothing. This is the default for `PolicyScan.on_push`."""
-
-
 @dataclass(frozen=True, slots=True)
 class PolicyScan:
     """A scan of the metadata for one region under one policy.
@@ -98,7 +94,7 @@ class PolicyScan:
     policy: ReplicationPolicy
     region: str
     is_present: Callable[[Digest], bool]
-    on_push: Callable[[RegionRequirement, list[PlannedFetch]], None] = ignore_push
+    on_push: Callable[[RegionRequirement, list[PlannedFetch]], None] = lambda *_: None
     was_present: Callable[[Digest], bool] | None = None
     on_truncated: Callable[[], None] | None = None
 

@@ -118,7 +118,8 @@ class SloTracker:
             image = self._pending[image_id]
             image.missing.discard(digest)
             if not image.missing:
-                self._complete(image, now_ms)
+                for name, due_ms in image.deadlines.items():
+                    self._record_result(name, now_ms, late=due_ms < now_ms)
                 del self._pending[image_id]
 
     def check_deadlines(self, now_ms: int) -> None:
@@ -143,10 +144,6 @@ class SloTracker:
             )
             for name, rule in self._rules.items()
         )
-
-    def _complete(self, image: _PendingImage, now_ms: int) -> None:
-        for name, due_ms in image.deadlines.items():
-            self._record_result(name, now_ms, late=due_ms < now_ms)
 
     def _record_result(self, name: str, now_ms: int, *, late: bool) -> None:
         self._histories[name].add(now_ms, late=late)

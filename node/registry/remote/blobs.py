@@ -14,6 +14,7 @@ from functools import partial
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.system.tasks import TaskSet
 from node.registry.remote.progress import ProgressFanout
+from node.registry.remote.reachability import StoreReachability
 from node.registry.remote.reader import DownloadReader
 from node.replicator.rpc import ReplicatorClient
 from node.storage.base import NodeStore
@@ -79,38 +80,28 @@ class RemoteBlobs:
         self,
         replicator: ReplicatorClient,
         passthroughs: PassthroughManager,
+        reachability: StoreReachability,
         *,
         blobs: NodeStore,
         downloads: FilesystemDownloads,
         cached_locations: Callable[[Digest], Sequence[StoreId]],
-        any_delivers: Callable[[Collection[StoreId], Digest, int], Awaitable[bool]],
-        find_source: Callable[[Collection[StoreId], Digest, int], Awaitable[StoreId | None]],
     ) -> None:
-        """Create the source. `cached_locations` returns the stores with a copy that the log does not record.
-
-        `any_delivers` and `find_source` are the methods of a `StoreReachability`.
-        """
+        """Create the source. `cached_locations` returns the stores with a copy that the log does not record."""
         self._replicator = replicator
         self._progress = ProgressFanout(replicator.subscribe)
         self._passthroughs = passthroughs
+        self._reachability = reachability
         self._blobs = blobs
         self._downloads = downloads
         self._cached_locations = cached_locations
-        self._any_delivers = any_delivers
-        self._find_source = find_source
         self._pull_reporter = PullReporter(replicator.record_reads)
         self._prefetch_tasks = TaskSet()
         self._recent_prefetches: set[Digest] = set()
+        self.until_replicator_unresponsive = replicator.until_unresponsive
+        self.record_pull = self._pull_reporter.record
 
     async def open(self, request: BlobRequest, start: int, stop: int) -> BlobReader:
-        """Open the bytes [start, stop) for sequential reading, and return once the first of them are available.
-
-        The reader's `read` waits for later bytes, and raises TransferError if the fetch fails.
-
-        Raises:
-            TransferError: the blob could not be fetched.
-            StoreError: the local store failed or may not hold the blob.
-        """
+        """Open the bytes [start, stop) of a download, once the first have arrived. Raises TransferError, StoreError."""
         return await self._from_any_store(self._download, request, start, stop)
 
     async def pass_through(self, request: BlobRequest, start: int, stop: int) -> BlobReader:
@@ -125,33 +116,25 @@ class RemoteBlobs:
                 return await open_range(request, start, stop)
             except SourcesUnreachable, BlobLost, TransferCorrupt:
                 tried.update(request.sources)
-                store = await self._find_source(tried, request.digest, request.size_bytes)
+                store = await self._reachability.find_source(tried, request.digest, request.size_bytes)
                 if store is None:
                     raise
             request = replace(request, sources=(store,))
 
-    async def _download(self, request: BlobRequest, start: int, stop: int) -> BlobReader:
-        for attempt in range(MAX_ATTEMPTS):
-            reader = DownloadReader(self._progress, self._blobs, self._downloads, request, start=start, stop=stop)
-            try:
-                await reader.wait_readable(start)
-            except TransferCorrupt:  # None of the corrupt data has been served, so it is safe to retry.
-                reader.close()
-                if attempt == MAX_ATTEMPTS - 1:
-                    raise
-            # Residency errors must not fall back to pass-through.
-            except (StoreFull, StoreFailed, BlobNotFound) as error:
-                reader.close()
-                # Pass-through needs part digests. Without them, report the real cause: the store is unreachable.
-                if isinstance(error, StoreUnavailable) and request.part_digests is None:
-                    raise
-                return await self._pass_through(request, start, stop)
-            except BaseException:
-                reader.close()
+    async def _download(self, request: BlobRequest, start: int, stop: int, attempt: int = 1) -> BlobReader:
+        reader = DownloadReader(self._progress, self._blobs, self._downloads, request, start=start, stop=stop)
+        try:
+            await reader.wait_readable(start)
+        except BaseException as error:
+            reader.close()
+            if isinstance(error, TransferCorrupt) and attempt < MAX_ATTEMPTS:  # None of that data has been served.
+                return await self._download(request, start, stop, attempt + 1)
+            # A residency rule must not lead to a pass-through. Without part digests, an outage is the real cause.
+            is_final = isinstance(error, StoreUnavailable) and request.part_digests is None
+            if is_final or not isinstance(error, StoreFull | StoreFailed | BlobNotFound):
                 raise
-            else:
-                return reader
-        raise AssertionError
+            return await self._pass_through(request, start, stop)
+        return reader
 
     async def _pass_through(self, request: BlobRequest, start: int, stop: int) -> BlobReader:
         request = request.with_sources(self._cached_locations(request.digest))
@@ -160,10 +143,6 @@ class RemoteBlobs:
     def is_replicator_unresponsive(self) -> bool:
         """Return whether the replicator has stopped responding. The next pull report that it accepts ends that."""
         return self._replicator.is_unresponsive
-
-    async def until_replicator_unresponsive(self) -> None:
-        """Keep checking the replicator, and return once it has stopped responding."""
-        await self._replicator.until_unresponsive()
 
     def prefetch(self, requests: Sequence[BlobRequest]) -> None:
         """Have the replicator fetch blobs that clients will probably pull soon. Best effort, in the background."""
@@ -185,11 +164,7 @@ class RemoteBlobs:
 
     async def can_fetch(self, digest: Digest, size_bytes: int, recorded: Collection[StoreId]) -> bool:
         """Return whether a reachable member confirms that it has the blob."""
-        return await self._any_delivers(self.other_stores(digest, recorded), digest, size_bytes)
-
-    def record_pull(self, repository: RepositoryName, digest: Digest) -> None:
-        """Queue a report to the replicator that a client pulled the blob."""
-        self._pull_reporter.record(repository, digest)
+        return await self._reachability.any_delivers(self.other_stores(digest, recorded), digest, size_bytes)
 
     async def close(self) -> None:
         """Cancel all background tasks."""

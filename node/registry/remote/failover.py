@@ -7,7 +7,7 @@ verified bytes, so a response can continue from another node at any offset.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -139,32 +139,21 @@ class FailoverReader(BlobReader):
     `pass_through` opens a range `[start, stop)` on another node. Reads must be sequential once `current` is remote.
     """
 
+    size_bytes = 0
+    is_remote = False
+    max_gap_bytes = 0
+
     def __init__(
         self,
         current: BlobReader,
         source: LocalSource,
-        pass_through: Callable[[int, int], Awaitable[BlobReader]],
+        pass_through: Callable[[int, int], Coroutine[Any, Any, BlobReader]],
         stop: int,
     ) -> None:
-        self.current = current
+        self._use(current)
         self._stop = stop
         self._source = source
         self._pass_through = pass_through
-
-    @property
-    def size_bytes(self) -> int:
-        """The size of the whole blob."""
-        return self.current.size_bytes
-
-    @property
-    def is_remote(self) -> bool:
-        """That of the current reader."""
-        return self.current.is_remote
-
-    @property
-    def max_gap_bytes(self) -> int:
-        """That of the current reader."""
-        return self.current.max_gap_bytes
 
     def expect(self, stop: int, *, may_end_early: bool = False) -> None:
         """Pass the announcement on. A pass-through would end at that offset too."""
@@ -183,23 +172,23 @@ class FailoverReader(BlobReader):
                 return cached
 
         if not isinstance(self.current, Passthrough):
-            read_locally = partial(self._read_locally, offset, length)
-            result = await self._source.run(read_locally, partial(self._reopen, offset), _close)
+            local: Attempt[bytes | BlobReader] = partial(self.current.read, offset, length)
+            result = await self._source.run(local, partial(self._pass_through, offset, self._stop), _close)
             if isinstance(result, bytes):
                 return result
             self.current.close()
-            self.current = result
+            self._use(result)
         return await self.current.read(offset, length)
 
     def close(self) -> None:
         """Close the reader. Idempotent."""
         self.current.close()
 
-    async def _read_locally(self, offset: int, length: int) -> bytes | BlobReader:
-        return await self.current.read(offset, length)
-
-    async def _reopen(self, offset: int) -> bytes | BlobReader:
-        return await self._pass_through(offset, self._stop)
+    def _use(self, reader: BlobReader) -> None:
+        self.current = reader
+        self.size_bytes = reader.size_bytes
+        self.is_remote = reader.is_remote
+        self.max_gap_bytes = reader.max_gap_bytes
 
 
 def _close(result: bytes | BlobReader) -> None:

@@ -26,6 +26,7 @@ class DownloadReader(BlobReader):
     """A reader of the bytes [start, stop) of a download. It raises TransferError and StoreError."""
 
     is_remote = True
+    size_bytes = 0
 
     def __init__(
         self,
@@ -37,6 +38,7 @@ class DownloadReader(BlobReader):
         start: int,
         stop: int,
     ) -> None:
+        self.size_bytes = request.size_bytes
         self.has_served_bytes = False
         self._progress = progress
         self._blobs = blobs
@@ -52,11 +54,6 @@ class DownloadReader(BlobReader):
         self._changed = asyncio.Event()
         self._queued = ExitStack()  # Counts the request as waiting, until it is closed.
         self._task = asyncio.get_running_loop().create_task(self._listen())
-
-    @property
-    def size_bytes(self) -> int:
-        """The size of the whole blob."""
-        return self._request.size_bytes
 
     async def wait_readable(self, offset: int) -> None:
         """Wait until the byte at `offset` can be read, or the range is complete."""
@@ -87,7 +84,7 @@ class DownloadReader(BlobReader):
     def close(self) -> None:
         """Stop receiving progress and close the file. Idempotent."""
         self._task.cancel()
-        self._close_reader()
+        self._replace_reader(None)
 
     def _take(self, offset: int, length: int) -> int:
         """Return how many of these bytes may be served."""
@@ -148,28 +145,19 @@ class DownloadReader(BlobReader):
         try:
             self._replace_reader(await self._downloads.reader(download_id, self._request.size_bytes))
         except BlobNotFound:  # The download has already ended. The next message reports the result.
-            self._close_reader()
+            self._replace_reader(None)
 
     async def _open_stored(self) -> None:
         blob_reader = await self._blobs.open(self._request.digest)
-        if self._reader and self.has_served_bytes and not _is_same_file(self._reader, blob_reader):
+        old = self._reader  # On disk, a finished download is renamed into place.
+        is_same = isinstance(old, FileReader) and isinstance(blob_reader, FileReader) and old.is_same_file(blob_reader)
+        if self._reader and self.has_served_bytes and not is_same:
             blob_reader.close()
             raise TransferAborted("the blob was replaced by another copy while it was being sent", self._request.digest)
         blob_reader.expect(self._stop)
         self._replace_reader(blob_reader)
 
-    def _replace_reader(self, reader: BlobReader) -> None:
-        self._close_reader()
-        self._reader = reader
-
-    def _close_reader(self) -> None:
+    def _replace_reader(self, reader: BlobReader | None) -> None:
         if self._reader:
             self._reader.close()
-            self._reader = None
-
-
-def _is_same_file(first: BlobReader, second: BlobReader) -> bool:
-    """Return whether both readers have the same file open. On disk, a finished download is renamed into place."""
-    if not (isinstance(first, FileReader) and isinstance(second, FileReader)):
-        return False
-    return first.is_same_file(second)
+        self._reader = reader

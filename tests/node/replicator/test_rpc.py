@@ -7,6 +7,7 @@ import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
@@ -134,11 +135,10 @@ async def test_passthrough_is_used_for_full_store_but_not_denied_blob(
         remote_blobs = RemoteBlobs(
             client,
             passthrough,
+            Mock(find_source=AsyncMock(return_value=None)),
             blobs=store,
             downloads=downloads,
             cached_locations=lambda _: (),
-            any_delivers=lambda *_: asyncio.sleep(0, False),
-            find_source=lambda *_: asyncio.sleep(0),
         )
         if error_type is StoreFull:
             with closing(await remote_blobs.open(request, 0, request.size_bytes)) as reader:

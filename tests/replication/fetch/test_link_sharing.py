@@ -109,7 +109,7 @@ async def test_copies_share_one_limit_and_a_reader_does_not_wait_for_it(store: F
         fetcher.enqueue([first])
         await until(lambda: source.requests)
         fetcher.enqueue([second])
-        await until(lambda: all(transfer.requests_in_flight for transfer in transfers(fetcher)))
+        await until(lambda: all(len(transfer.requests) for transfer in transfers(fetcher)))
         assert set(source.requests) == {(EU, first.digest)}
 
         fetcher.subscribe(second, 0, MIB)

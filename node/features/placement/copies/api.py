@@ -20,11 +20,11 @@ from node.cluster import calls
 from node.cluster.client import ClusterClient
 from node.cluster.inventory_db import advertised_anywhere
 from node.features.placement.copies.counts import BlobCounts, current_counts
+from node.features.placement.copies.outages import members_with_failed_store
 from node.features.placement.copies.queries import blob_ids, load_blobs
 from node.features.placement.copies.unrecorded import without_copied_blobs
 from node.health.checks import Check
 from node.health.effects import failures
-from node.management.member_health import HealthRequest, MemberHealth, member_health
 from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.background_reads import LocalReader
@@ -96,8 +96,10 @@ class BlobSafety(Schema, frozen=True):
 async def get_blob_safety(services: Services, _: ApiRequest) -> BlobSafety:
     """Count the blobs that have only one copy, and list up to 1,000 images whose blobs are lost or unreachable."""
     probes, failing, repairs = await asyncio.gather(
-        services.cluster.probe(), _members_with_failed_store(services), _repair_reports(services.cluster)
+        services.cluster.probe(), members_with_failed_store(services.cluster), _repair_reports(services.cluster)
     )
+    if failures(tuple(services.reported_checks()), [Check.STORE]):
+        failing.add(services.this_member.member)
     usable = {member: round_trips for member, round_trips in probes.items() if member not in failing}
     layout = await services.cluster.layout(services.read, usable)
     counts = await current_counts(services.config, services.read_local)
@@ -139,13 +141,6 @@ async def assess(
         truncated=missing.is_truncated or len(images) >= MAX_IMAGES,
         default_copies=layout.default_copies,
     )
-
-
-async def _members_with_failed_store(services: Services) -> set[str]:
-    replies = await services.cluster.call_others(member_health, HealthRequest())
-    checks = {reply.member: reply.checks for reply in replies if isinstance(reply, MemberHealth)}
-    checks[services.this_member.member] = tuple(services.reported_checks())
-    return {member for member, results in checks.items() if failures(results, [Check.STORE])}
 
 
 async def _repair_reports(cluster: ClusterClient) -> list[RepairReport]:

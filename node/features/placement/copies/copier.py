@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from functools import cache, partial
 from typing import NamedTuple
 
 from consensus.model.names import StoreId
@@ -104,17 +105,12 @@ class Copier:
 
         self._read_index, blobs, left_to_push = await self._context.read_local(read)
 
-        batches = defaultdict[tuple[ClusterMember, bool], list[Blob]](
-            list
-        )  # By member, and by whether it is asked to fetch.
+        batches = defaultdict[tuple[ClusterMember, bool], list[Blob]](list)  # By member, and whether it fetches.
         unreadable: list[Blob] = []
-        targets_by_placement: dict[tuple[frozenset[str], tuple[str, ...]], Sequence[ClusterMember]] = {}
+        plan = cache(partial(plan_copies, layout))
         turns = {blob_id: turn for turn, blob_id in enumerate(due)}
         for blob in sorted(blobs, key=lambda blob: turns[blob.id]):
-            placement = (blob.stores, blob.repositories)
-            if placement not in targets_by_placement:
-                targets_by_placement[placement] = plan_copies(layout, *placement).targets
-            targets = targets_by_placement[placement]
+            targets = plan(blob.stores, blob.repositories).targets
             pending = due[blob.id]
 
             if blob.digest in unrecorded:

@@ -17,6 +17,7 @@ from consensus.model.names import Digest, StoreId
 from consensus.state.commands.blobs import DropBlobLocations
 from consensus.state.commands.resources import WriteResources
 from consensus.system import clock
+from node.cluster.client import ClusterClient
 from node.cluster.keeping import BATCH_SIZE, verify_copies
 from node.cluster.members import STORE_OUTAGES, StoreOutage, store_outages
 from node.features.placement.copies.queries import blobs_in_store, load_blobs
@@ -41,6 +42,13 @@ async def follow_outages(context: ControllerContext) -> None:
         await tracker.run_round()
 
 
+async def members_with_failed_store(cluster: ClusterClient) -> set[str]:
+    """Return the other members that report a failure of their store."""
+    replies = await cluster.call_others(member_health, HealthRequest())
+    reports = [reply for reply in replies if isinstance(reply, MemberHealth)]
+    return {report.member for report in reports if failures(report.checks, [Check.STORE])}
+
+
 class OutageTracker:
     """Keeps the recorded outages in line with what this member observes."""
 
@@ -51,7 +59,7 @@ class OutageTracker:
     async def run_round(self) -> None:
         """Probe the members once, and act on each outage."""
         layout = await self._context.cluster.probe_layout(self._context.read_local)
-        failed = await self._members_with_failed_store()
+        failed = await members_with_failed_store(self._context.cluster)
         stores = {member.store for member in layout.members if member.is_full_region and member.store}
         working = {member.store for member in layout.members if member.reachable and member.name not in failed}
         now = clock.monotonic()
@@ -66,11 +74,6 @@ class OutageTracker:
                 await self._end_abandonment(store, outage)
             elif store not in self._down_since:
                 await self._write(store, None)
-
-    async def _members_with_failed_store(self) -> set[str]:
-        replies = await self._context.cluster.call_others(member_health, HealthRequest())
-        reports = [reply for reply in replies if isinstance(reply, MemberHealth)]
-        return {report.member for report in reports if failures(report.checks, [Check.STORE])}
 
     async def _prolong(self, store: str, outage: StoreOutage | None, observed_seconds: float) -> None:
         if outage is None or outage.has_ended:

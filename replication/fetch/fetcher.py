@@ -194,26 +194,20 @@ class Fetcher:
     def subscribe(self, request: BlobRequest, start: int, stop: int) -> RangeSubscription:
         """Subscribe to the bytes from `start` to `stop` (exclusive), starting or queueing a transfer if necessary.
 
-        Raises:
-            SourcesUnreachable: every source of the blob is blocked for sending corrupt data.
-            TooManyTransfers: the project has used up its part of MAX_SUBSCRIPTIONS.
+        Raises SourcesUnreachable if every source is blocked, and TooManyTransfers if the share has too many readers.
         """
         existing = self._transfers.get(request.digest) or self._queued.get(request.digest)
-        if existing is None or not existing.was_requested:
-            self._stats.misses += 1
+        self._stats.misses += existing is None or not existing.was_requested
+        share = _share_of(request)
+        readers = self._readers.total()
         try:
-            return self._subscribe(request, existing, start, stop)
+            if not may_take_more(self._readers[share], readers, MAX_SUBSCRIPTIONS):
+                raise TooManyTransfers(f"{readers} requests are already waiting for blobs", request.digest)
+            transfer = existing or self._create(request)
         except TransferError as error:
             self._stats.record_failure(request.digest, error)
             raise
 
-    def _subscribe(self, request: BlobRequest, existing: Transfer | None, start: int, stop: int) -> RangeSubscription:
-        share = _share_of(request)
-        readers = self._readers[share]
-        if not may_take_more(readers, self._readers.total(), MAX_SUBSCRIPTIONS):
-            raise TooManyTransfers(f"{self._readers.total()} requests are already waiting for blobs", request.digest)
-
-        transfer = existing or self._create(request)
         is_first_reader = not transfer.subscriptions
         transfer.reader_sources.update(request.sources)
         subscription = transfer.subscribe(start, stop)
@@ -335,7 +329,7 @@ class Fetcher:
             self._queue.leave(place)
 
     def _create(self, request: BlobRequest) -> Transfer:
-        request = self._blocklist.without_blocked(self._with_cached_sources(request), clock.monotonic())
+        request = self._blocklist.without_blocked(self._with_cached_sources(request))
         return Transfer(
             request,
             self._source,
@@ -371,7 +365,7 @@ class Fetcher:
         transfer = self._transfers.get(request.digest)
         extended = request.with_sources(sorted(transfer.reader_sources) if transfer else ())
         try:
-            return self._blocklist.without_blocked(self._with_cached_sources(extended), clock.monotonic()).sources
+            return self._blocklist.without_blocked(self._with_cached_sources(extended)).sources
         except SourcesUnreachable:
             return ()
 
@@ -433,7 +427,7 @@ class Fetcher:
         if self._has_transfer(request.digest):
             return False
         try:
-            return self._batches.try_add(self._blocklist.without_blocked(request, clock.monotonic()))
+            return self._batches.try_add(self._blocklist.without_blocked(request))
         except SourcesUnreachable:
             return False
 

@@ -210,7 +210,7 @@ class PassthroughManager:
         digests = request.part_digests
         if digests is None:
             raise StoreFull("no space to store the blob, and it cannot be streamed because it has no part digests")
-        request = self._blocklist.without_blocked(request, clock.monotonic())
+        request = self._blocklist.without_blocked(request)
         waiting = self._queue.total_waiting
         if not may_take_more(self._queue.waiting(request.project), waiting, MAX_WAITING):
             raise TooManyTransfers(f"{waiting} requests are already waiting for blobs", request.digest)
@@ -239,6 +239,6 @@ class PassthroughManager:
         if failure:
             fields = {"digest": str(digest), "reason": str(failure), "stores": sorted(passthrough.request.sources)}
             log.warning("passthrough_failed", extra=fields)
-        self._blocklist.block(digest, passthrough.bad_sources, now)
+        self._blocklist.block(digest, passthrough.bad_sources)
         outcome = failure_outcome(failure) if failure else "passthrough"
         self._observe(TransferRecord(outcome, now - started_at, passthrough.received_bytes, {}))

@@ -45,7 +45,7 @@ class ResultRecorder:
             log.error(
                 "part_digests_invalid", extra={"digest": str(digest), "stores": sorted(transfer.blob_request.sources)}
             )
-        self.blocklist.block(digest, transfer.bad_sources, clock.monotonic())
+        self.blocklist.block(digest, transfer.bad_sources)
 
         if failure:
             outcome = "suspended" if transfer.suspended else failure_outcome(failure)

@@ -19,6 +19,8 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import Protocol
 
+from cachetools import TTLCache
+
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock, tracing
 from consensus.system.backoff import backoff_seconds
@@ -215,34 +217,20 @@ MAX_ENTRIES = 4096
 
 
 class SourceBlocklist:
-    """The sources that sent corrupt data, each blocked for that blob for BLOCK_SECONDS.
-
-    It does no I/O, and the caller passes the time.
-    """
+    """The sources that sent corrupt data, each blocked for that blob for BLOCK_SECONDS."""
 
     def __init__(self) -> None:
-        self._blocked_until: dict[tuple[StoreId, Digest], float] = {}
+        self._blocked = TTLCache[tuple[StoreId, Digest], None](MAX_ENTRIES, BLOCK_SECONDS, clock.monotonic)
 
-    def block(self, digest: Digest, bad_sources: Collection[StoreId], now: float) -> None:
+    def block(self, digest: Digest, bad_sources: Collection[StoreId]) -> None:
         """Log `bad_sources`, if there are any, and block them as sources of this blob."""
         if bad_sources:
             log.warning("peer_digest_mismatch", extra={"digest": str(digest), "stores": sorted(bad_sources)})
-        self._blocked_until.update(((store, digest), now + BLOCK_SECONDS) for store in bad_sources)
-        self._expire(now)
+        self._blocked.update(((store, digest), None) for store in bad_sources)
 
-    def without_blocked(self, request: BlobRequest, now: float) -> BlobRequest:
-        """Return the request without its blocked sources.
-
-        Raises:
-            SourcesUnreachable: every source is blocked.
-        """
-        self._expire(now)
-        sources = tuple(store for store in request.sources if (store, request.digest) not in self._blocked_until)
+    def without_blocked(self, request: BlobRequest) -> BlobRequest:
+        """Return the request without its blocked sources. Raises SourcesUnreachable if that leaves none."""
+        sources = tuple(store for store in request.sources if (store, request.digest) not in self._blocked)
         if not sources and request.sources:
             raise SourcesUnreachable("every store that has the blob recently sent corrupt data", request.digest)
         return replace(request, sources=sources)
-
-    def _expire(self, now: float) -> None:
-        self._blocked_until = {key: until for key, until in self._blocked_until.items() if until > now}
-        while len(self._blocked_until) > MAX_ENTRIES:
-            del self._blocked_until[next(iter(self._blocked_until))]

@@ -404,7 +404,6 @@ class PeerClient:
         return [result for result in results if isinstance(result, float)]
 
     async def _probe(self, member: str) -> float:
-        """Request the member's identity, and return the duration of the request in seconds."""
         started_at = clock.monotonic()
         self.directory.update(await self.identity(member))
         return clock.monotonic() - started_at

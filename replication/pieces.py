@@ -10,10 +10,7 @@ MAX_PIECES = 1 << 16
 
 
 def piece_size_for(size_bytes: int) -> int:
-    """Return the piece size for a blob of `size_bytes`.
-
-    The size is PART_BYTES, doubled until the blob has at most MAX_PIECES pieces. A part never spans two pieces.
-    """
+    """Return PART_BYTES, doubled until a blob has at most MAX_PIECES pieces. A part never spans two pieces."""
     piece_bytes = parts.PART_BYTES
     while size_bytes > piece_bytes * MAX_PIECES:
         piece_bytes *= 2
@@ -70,21 +67,11 @@ class Pieces:
         return self._received[piece] == self.piece_bytes or self.received_end(piece) == self.stop(piece)
 
     def add(self, piece: int, count: int) -> None:
-        """Record that `count` more bytes of the piece have been received.
-
-        Raises:
-            ValueError: the bytes would extend past the end of the piece.
-        """
+        """Record that `count` more bytes of the piece have been received. Raises ValueError beyond its end."""
         self.set_progress(piece, self.received_end(piece) + count, self.verified_end(piece))
 
     def set_progress(self, piece: int, received_end: int, verified_end: int) -> None:
-        """Set the blob offsets up to which the piece has been received and verified.
-
-        The received offset may move backwards, but the verified offset may not.
-
-        Raises:
-            ValueError: the offsets are out of order, lie outside the piece, or would discard verified bytes.
-        """
+        """Set the offsets up to which the piece is received and verified. The latter must not move backwards."""
         start = self.start(piece)
         if not self.verified_end(piece) <= verified_end <= received_end <= self.stop(piece):
             raise ValueError(
@@ -100,20 +87,14 @@ class Pieces:
         self.set_progress(piece, self.verified_end(piece), self.verified_end(piece))
 
     def split(self, piece_bytes: int) -> Pieces:
-        """Return the same received bytes divided into smaller pieces.
-
-        `piece_bytes` must divide the current piece size.
-        """
+        """Return the same received bytes in pieces of `piece_bytes`, which must divide the current size."""
         smaller = Pieces(self.size_bytes, piece_bytes)
         for piece in range(self.count):
             smaller.align(self.start(piece), self.stop(piece), self.received_end(piece))
         return smaller
 
     def align(self, start: int, stop: int, received_end: int) -> None:
-        """Mark the bytes from `start` to `received_end` as received, and the rest up to `stop` as missing.
-
-        `start` and `stop` must be piece boundaries.
-        """
+        """Mark the pieces from offset `start` to `stop` as received up to `received_end`, and as missing beyond."""
         for piece in range(self.index_at(start), -(-stop // self.piece_bytes)):
             end = min(max(received_end, self.start(piece)), self.stop(piece))
             self.set_progress(piece, end, min(end, self.verified_end(piece)))

@@ -1,17 +1,8 @@
 """Storage interfaces for content-addressed blobs, and for the uploads and downloads that become blobs.
 
 The implementations are in `node.storage`. All of them must pass the shared tests in `tests/support/storage/suite.py`.
-
-    StoreError
-    ├── BlobNotFound          the store does not have the digest
-    ├── BlobDenied            a residency rule does not allow the blob in this region
-    ├── UploadNotFound        the upload was never started, or has finished, been aborted or expired
-    ├── UploadBusy            another request is writing to the upload
-    ├── DigestMismatch        the received bytes do not match the client's digest; the upload is removed
-    ├── StoreFull             no space, or below the free-space watermark; no partial data is left, reads still work
-    ├── StoreFailed           a disk error, such as EIO; no partial data is visible
-    │   └── StoreUnavailable  the storage service or the whole disk does not work; no blob counts as lost
-    └── InvalidStore          at startup: the directory belongs to another store, or cannot be used as a store
+Every method that reads or writes can raise StoreFailed, and every one that adds bytes can raise StoreFull. The
+docstrings name only the other errors.
 """
 
 from __future__ import annotations
@@ -50,7 +41,7 @@ class BlobDenied(StoreError):
 
 
 class UploadNotFound(StoreError):
-    """The upload does not exist in this store."""
+    """The upload was never started in this store, or has finished, been aborted or expired."""
 
 
 class UploadBusy(StoreError):
@@ -67,11 +58,11 @@ class DigestMismatch(StoreError):
 
 
 class StoreFull(StoreError):
-    """The store has no space for more bytes. No partial data was left behind."""
+    """The store has no space, or is below its watermark. No partial data was left behind, and reads still work."""
 
 
 class StoreFailed(StoreError):
-    """The underlying disk or service returned an error, which is chained as the cause."""
+    """The disk or service returned an error, which is chained as the cause. No partial data is visible."""
 
 
 class StoreUnavailable(StoreFailed):
@@ -79,10 +70,7 @@ class StoreUnavailable(StoreFailed):
 
 
 class InvalidStore(StoreError):
-    """The location belongs to another store (such as a swapped disk), or cannot be used as a store.
-
-    An operator has to resolve this.
-    """
+    """At startup: the location belongs to another store (such as a swapped disk), or cannot be used as one."""
 
 
 class ReceivedBody(NamedTuple):
@@ -121,9 +109,6 @@ class BlobReader(Protocol):
 
         The result is shorter only at the end of the blob, and has at least one byte if `offset` is before the end. This
         never blocks the event loop on the disk: data that is not in the page cache is read in a thread.
-
-        Raises:
-            StoreFailed: the read failed.
         """
 
     def expect(self, stop: int, *, may_end_early: bool = False) -> None:
@@ -150,34 +135,16 @@ class BlobStore(Protocol):
         """The random ID assigned when the store was created. The metadata records blob locations by this ID."""
 
     async def stat(self, digest: Digest) -> int:
-        """Return the size of the blob in bytes.
-
-        Raises:
-            BlobNotFound: the store does not have the blob.
-            StoreFailed: the disk or storage service failed.
-        """
+        """Return the size of the blob in bytes. Raises BlobNotFound."""
 
     async def retain(self, digest: Digest, size_bytes: int) -> bool:
-        """Return whether the blob is stored with this size, and no deletion that has already begun will remove it.
-
-        Raises:
-            StoreFailed: the disk or storage service failed.
-        """
+        """Return whether the blob is stored with this size, and no deletion that has already begun will remove it."""
 
     async def open(self, digest: Digest) -> BlobReader:
-        """Open the blob for reading.
-
-        Raises:
-            BlobNotFound: the store does not have the blob.
-            StoreFailed: the disk or storage service failed.
-        """
+        """Open the blob for reading. Raises BlobNotFound."""
 
     async def delete(self, digest: Digest) -> None:
-        """Delete the blob durably. Deleting a blob that does not exist is not an error.
-
-        Raises:
-            StoreFailed: the disk or storage service failed.
-        """
+        """Delete the blob durably. Deleting a blob that does not exist is not an error."""
 
     def digests(self) -> AsyncIterator[Digest]:
         """Yield the digest of every stored blob, in no particular order. Unrelated files are skipped."""
@@ -218,21 +185,13 @@ class Upload(Protocol):
         """Return whether the bytes received so far have the digest. Errors are as for `write`."""
 
     async def write(self, chunk: bytes) -> None:
-        """Append `chunk` to the upload. After an error, only `abort` and `suspend` are useful.
-
-        Raises:
-            StoreFull: there is no space for the chunk.
-            StoreFailed: the write failed.
-        """
+        """Append `chunk` to the upload. After an error, only `abort` and `suspend` are useful."""
 
     async def suspend(self) -> None:
-        """Release the lock, so that any gateway of the node can later `resume` the upload at `offset`.
+        """Release the lock if it is held, so that any gateway of the node can later `resume` the upload at `offset`.
 
-        An interrupted request also calls this. It does nothing if the lock is not held.
-
-        Raises:
-            StoreFull, StoreFailed: bytes that `write` accepted could not be stored, and `write` has not reported that.
-                The lock is still released, and `offset` is the number of bytes that remain.
+        An interrupted request also calls this. It raises the error of any accepted bytes that `write` has not reported.
+        The lock is then still released, and `offset` is the number of bytes that remain.
         """
 
     async def commit(self, digest: Digest, record: RecordBlob | None = None) -> BlobDescriptor:
@@ -249,14 +208,7 @@ class Upload(Protocol):
         """
 
     async def abort(self) -> None:
-        """Remove the upload and its data.
-
-        This is idempotent, and may be called after the lock has been released. It is also used to clean up a committed
-        upload once the blob is recorded in the log.
-
-        Raises:
-            StoreFailed: the upload could not be removed.
-        """
+        """Remove the upload and its data, also after a commit or without the lock. This is idempotent."""
 
 
 class UploadStore(Protocol):
@@ -269,29 +221,19 @@ class UploadStore(Protocol):
         hexadecimal digits that identify the client, and becomes the prefix of the upload ID. A hyphen and four more
         digits may follow, which `owner_of` ignores. With `on_disk`, the upload gets its files at once, which reveals a
         disk that reports free space and refuses writes.
-
-        Raises:
-            StoreFull: the store has no space.
-            StoreFailed: the upload could not be created.
         """
 
     async def resume(self, upload_id: str) -> Upload:
         """Lock an existing upload and return it. The bytes up to its `offset` are the acknowledged ones.
 
-        Raises:
-            UploadNotFound: the upload does not exist, or lost some of its bytes in a power failure.
-            UploadBusy: another request holds the lock.
-            StoreFailed: the upload could not be opened.
+        Raises UploadBusy, and UploadNotFound also if the upload lost some of its bytes in a power failure.
         """
 
     async def require_space(self, size_bytes: int) -> None:
         """Check that an upload can grow by this many bytes. Raises StoreFull and StoreFailed."""
 
     async def remove_expired(self, idle_seconds: float, owner: str = "") -> int:
-        """Remove the uploads that have been idle for `idle_seconds`, and return how many were removed.
-
-        If `owner` is given, only that owner's uploads are removed.
-        """
+        """Remove the uploads that have been idle for `idle_seconds`, or only `owner`'s, and return their number."""
 
     async def count(self) -> Counter[str]:
         """Return the number of open uploads per owner, for enforcing limits. Do not modify the result."""
@@ -327,59 +269,35 @@ class Download(Protocol):
         """
 
     async def write(self, span: int, chunk: bytes) -> bool:
-        """Append `chunk` to a span, and return False if a part failed verification.
+        """Append `chunk` to a span, and return False if a part failed verification. Raises BlobDenied.
 
         After a failed verification, the piece's bytes from the start of that part onwards are discarded. Only one call
         may run at a time for all the spans of a piece.
-
-        Raises:
-            StoreFull: there is no space for the chunk.
-            StoreFailed: the write failed.
         """
 
     def drop_unverified(self, piece: int) -> None:
         """Discard the piece's unverified bytes. Do not call this while the piece is being written."""
 
     async def discard_part_digests(self) -> None:
-        """Stop using the part digests, and rely on the digest of the whole blob only.
-
-        Bytes that have not been verified yet are discarded. No other call may run concurrently.
-
-        Raises:
-            StoreFull, StoreFailed: the change could not be saved.
-        """
+        """Rely only on the digest of the whole blob, and discard the unverified bytes. No other call may run."""
 
     async def hash_up_to(self, end: int) -> int:
-        """Continue hashing the whole blob up to offset `end`, and return the offset reached.
+        """Continue hashing the whole blob up to offset `end`, and return the offset reached. Raises BlobDenied.
 
         All bytes before `end` must have been received and, if the blob has verifiable parts, verified.
-
-        Raises:
-            BlobDenied: a residency rule does not allow the blob in this region.
-            StoreFailed: the data could not be read.
         """
 
     def has_digest(self, digest: Digest) -> bool:
         """Return whether the bytes that `hash_up_to` has hashed have the digest."""
 
     async def commit(self, digest: Digest) -> int:
-        """Verify the complete download, make the blob durable and visible, and return its size.
-
-        Raises:
-            DigestMismatch: the content does not match `digest`.
-            BlobDenied: a residency rule does not allow the blob in this region.
-            StoreFull, StoreFailed: the blob could not be stored.
-        """
+        """Verify the download, store the blob durably, and return its size. Raises DigestMismatch and BlobDenied."""
 
     async def suspend(self) -> None:
         """Release the lock and keep the data, so that the download can be resumed."""
 
     async def discard(self) -> None:
-        """Remove whatever remains of the download.
-
-        Raises:
-            StoreFailed: the download could not be removed.
-        """
+        """Remove whatever remains of the download."""
 
 
 class DownloadStore(Protocol):
@@ -388,14 +306,10 @@ class DownloadStore(Protocol):
     async def open_download(
         self, digest: Digest, size_bytes: int, parts: bytes = b"", *, is_for_cache: bool = False
     ) -> Download:
-        """Lock and return an earlier partial download of the blob, or start a new one.
+        """Lock and return an earlier partial download of the blob, or start a new one. Raises BlobDenied.
 
-        A download for the cache must leave more space free than others, so that the cache does not prevent pushes.
-
-        Raises:
-            StoreFull: there is no space for the whole blob in addition to what the active downloads still need.
-            BlobDenied: a residency rule does not allow the blob in this region.
-            StoreFailed: the download could not be opened.
+        The space must suffice for the whole blob, and for what the active downloads still need. A download for the
+        cache must leave more space free than others, so that the cache does not prevent pushes.
         """
 
     async def find_missing(self, sizes: Mapping[Digest, int]) -> set[Digest]:

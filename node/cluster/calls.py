@@ -71,10 +71,7 @@ class PeerCall[S, Q: msgspec.Struct, R: MemberReply]:
 def peer_call[S, Q: msgspec.Struct, R: MemberReply](
     path: str, *, processing_seconds: Callable[[Any], float] = lambda _: 0.0, needs_store: bool = True
 ) -> Callable[[Callable[[S, Q], Awaitable[R]]], PeerCall[S, Q, R]]:
-    """Declare a handler as the call at `/meridian/peer/v1/<path>`, with the types in its annotations.
-
-    The name of the handler becomes the name of the route in logs and metrics.
-    """
+    """Declare a handler as the call at `/meridian/peer/v1/<path>`, with the types and the name of the handler."""
 
     def declare(handler: Callable[[S, Q], Awaitable[R]]) -> PeerCall[S, Q, R]:
         types = get_type_hints(handler)

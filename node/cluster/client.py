@@ -29,11 +29,7 @@ from replication.timing import RESPONSE_SECONDS
 
 @dataclass(frozen=True, slots=True)
 class PresenceReply:
-    """One member's reply to a blob presence request.
-
-    `store_id` and `region` are empty while they are unknown. If the member did not respond, `presence` is None and
-    `reason` explains why.
-    """
+    """A member's blobs, or else the `reason` why it did not respond. An unknown region or store is empty."""
 
     member: str
     region: str

@@ -57,10 +57,7 @@ def inventory_file(config: Config, incarnation: str) -> Path:
 
 
 class InventoryReader:
-    """A read-only connection to the inventory, for use by one thread at a time.
-
-    The constructor and the methods raise sqlite.Error on failure, including when the inventory does not exist yet.
-    """
+    """A read-only connection for one thread at a time. It raises sqlite.Error, also if the file is missing."""
 
     def __init__(self, file: Path) -> None:
         self._connection = sqlite.connect(file, "ro", busy_seconds=_BUSY_SECONDS)
@@ -123,11 +120,7 @@ class InventoryReader:
 
 
 def read_inventory_page(file: Path, incarnation: str, after: int, round_compacted: int) -> InventoryPage:
-    """Open the inventory in `file` and read one page, as `InventoryReader.page` does. This function blocks.
-
-    Raises:
-        sqlite.Error: the inventory cannot be read.
-    """
+    """Open the inventory in `file`, and call `InventoryReader.page`. This blocks, and raises sqlite.Error."""
     with closing(InventoryReader(file)) as reader:
         return reader.page(incarnation, after, round_compacted)
 
@@ -160,11 +153,7 @@ class Inventory(InventoryReader):
 
     @classmethod
     def open(cls, file: Path, store: StoreId) -> Self:
-        """Open or create the inventory for this start of the node, and delete those of earlier starts.
-
-        Raises:
-            OSError, sqlite.Error: the directory or the database cannot be accessed.
-        """
+        """Open or create the inventory of this start, and delete earlier ones. Raises OSError and sqlite.Error."""
         file.parent.mkdir(mode=0o700, exist_ok=True)
         for other in file.parent.iterdir():
             if other.is_file() and not other.name.startswith(file.name):
@@ -194,10 +183,7 @@ class Inventory(InventoryReader):
                 self._compact()
 
     def add_copy(self, digest: bytes) -> None:
-        """Record a newly stored copy, and advertise it even if it was already listed.
-
-        Peers may have found the earlier entry to be stale and dropped it.
-        """
+        """Advertise a newly stored copy even if it is listed, because peers may have dropped the earlier entry."""
         with sqlite.transaction(self._connection) as connection:
             (last,) = connection.execute("UPDATE meta SET last = last + 1 RETURNING last").fetchall()[0]
             connection.execute("INSERT OR REPLACE INTO local_blobs VALUES (?, ?, 1)", (digest, last))
@@ -226,11 +212,7 @@ class Inventory(InventoryReader):
         return row[0] if row else 0
 
     def apply_page(self, member: str, page: InventoryPage) -> None:
-        """Apply a page of the member's inventory.
-
-        Raises:
-            PeerProtocolError: the page does not continue from the previous one, or would exceed MAX_ADVERTISED_BLOBS.
-        """
+        """Apply a page of a member. Raises PeerProtocolError if it is out of order, or has too many blobs."""
         previous = self.cursor(member)
         cursor = previous.advance(page)
         if page.added and self.count(member) + len(page.added) > MAX_ADVERTISED_BLOBS:

@@ -11,11 +11,7 @@ from replication.peers.client import PeerClient
 
 
 def create_peer_client(config: Config, members: MemberView) -> PeerClient:
-    """Create a client for blob transfers and requests to `members`. The caller must close it.
-
-    Raises:
-        ssl.SSLError, OSError: the TLS certificates cannot be loaded.
-    """
+    """Create a client, which the caller must close. Raises OSError if the certificates cannot be loaded."""
     return PeerClient(
         members,
         config.cluster.id,

@@ -152,9 +152,7 @@ class StoreListing:
     async def shards(self, read_local: LocalReader, *, is_urgent: bool = False) -> list[Shard]:
         """Return all shards, or none if this node has not listed its bucket. `is_urgent` ends a disk's pause.
 
-        Raises:
-            StoreError: the store is unavailable.
-            StateRejected, sqlite.Error: the state cannot be read.
+        Raises StoreError, StateRejected and sqlite.Error.
         """
         async with self._lock:
             if not isinstance(self._blobs, FilesystemStore):

@@ -1,7 +1,8 @@
 """This member's side of the management API and the peer API: its own store, state and replicator.
 
-Nothing in this module contacts another node's gateways. Only `confirm`, `move_leader` and the methods that fetch or
-store blobs have side effects.
+Nothing in this module contacts another node's gateways. Only `confirm`, `move_leader` and the methods that fetch blobs
+have side effects. A method that reads the store raises StoreError, and one that reads the state raises StateRejected
+and sqlite.Error.
 """
 
 from __future__ import annotations
@@ -107,18 +108,10 @@ class MetadataApi(Protocol):
     """The interface to the metadata server, the process that owns this node's log and leases."""
 
     async def leases(self) -> LeaseReport | None:
-        """Return the read lease status, or None for a standalone node.
-
-        Raises:
-            LogUnavailable: the metadata server does not respond.
-        """
+        """Return the read lease status, or None for a standalone node. Raises LogUnavailable."""
 
     async def move_leader(self, member: str) -> None:
-        """Transfer leadership to `member`, and return once it is the leader.
-
-        Raises:
-            LogUnavailable: the member did not become the leader in time.
-        """
+        """Transfer leadership to `member`, and return once it is the leader. Raises LogUnavailable."""
 
 
 class ThisMember:
@@ -176,21 +169,13 @@ class ThisMember:
         return MemberLeases(member=self.member, region=self.region, state="ok", leases=report)
 
     async def move_leader(self, member: str) -> None:
-        """Transfer leadership to `member`, and return once it is the leader.
-
-        Raises:
-            LogUnavailable: the member did not become the leader in time, or there is no cluster.
-        """
+        """Transfer leadership to `member`, and return once it is the leader. Raises LogUnavailable."""
         if self._metadata is None:
             raise LogUnavailable(STANDALONE_REASON)
         await self._metadata.move_leader(member)
 
     async def presence(self, digests: Sequence[Digest], *, include_report: bool = True) -> BlobPresence:
-        """Check each blob in the store, and optionally include the state of the replicator's fetches.
-
-        Raises:
-            StoreError: the store failed.
-        """
+        """Check each blob in the store, and optionally include the state of the replicator's fetches."""
         present = await self.store.present(digests)
         replicator_report = await self._report() if include_report else None
         return BlobPresence(
@@ -208,14 +193,9 @@ class ThisMember:
     async def request_fetch(
         self, digests: Sequence[Digest], reason: TransferReason = REQUESTED_FETCH
     ) -> FetchBlobsResponse:
-        """Queue the blobs that are in the log but missing locally, at a lower priority than client pulls.
+        """Queue the blobs that are in the log but missing locally, behind client pulls. A witness queues nothing.
 
-        If there are more than the replicator can queue, a different random subset is chosen each time. Callers repeat
-        the request until nothing is missing, and blobs that cannot be fetched must not block the rest. A witness
-        queues nothing.
-
-        Raises:
-            StoreError, StateRejected, sqlite.Error: the store or the state failed.
+        If the queue is too short, each call chooses a random subset, so that blobs which fail do not block the rest.
         """
         present = set(await self.store.present(digests))
         missing = [digest for digest in digests if digest not in present]
@@ -240,9 +220,6 @@ class ThisMember:
         """Report each blob that is stored durably with its size, and protect it until it is recorded.
 
         `on_stored` is called in a thread, so that a call which is cancelled has still reported its progress.
-
-        Raises:
-            StoreError: the store failed.
         """
         digests = list(sizes)
         job_size = CONFIRMS_PER_JOB if self.store.stores_locally else 1
@@ -268,11 +245,8 @@ class ThisMember:
     async def plan(self, policy: ReplicationPolicy) -> MemberPlan:
         """Estimate the blobs that this member would have to fetch under `policy`.
 
-        The scan stops after PLAN_SECONDS and then returns a partial result. It sleeps for half of that time, because
-        the same process also serves clients.
-
-        Raises:
-            StoreError, StateRejected, sqlite.Error: the store or the state failed.
+        The result is partial after PLAN_SECONDS. The scan sleeps for half of that time, because clients need the
+        process.
         """
         if self.member in await self.read_local(limited_roles):
             policy = ReplicationPolicy()
@@ -309,11 +283,7 @@ class ThisMember:
         )
 
     async def blob_requests(self, digests: Sequence[Digest]) -> dict[Digest, BlobRequest]:
-        """Return fetch requests for the blobs that belong to a repository and are allowed in this region.
-
-        Raises:
-            StateRejected, sqlite.Error: the state cannot be read.
-        """
+        """Return fetch requests for the blobs that belong to a repository and are allowed in this region."""
         unlinked, unknown = await self.read_local(lambda txn: unlinked_and_unknown_blobs(txn, digests))
         excluded = {*unlinked, *unknown}
         records = await self.lookup_blobs([digest for digest in digests if digest not in excluded])
@@ -335,13 +305,7 @@ class ThisMember:
     async def lookup_blobs(
         self, digests: Sequence[Digest], other_regions: Collection[str] = ()
     ) -> dict[Digest, BlobRecord]:
-        """Look up blobs in the locally applied state. Unknown digests are left out of the result.
-
-        Residency is evaluated for this member's region and for `other_regions`.
-
-        Raises:
-            StateRejected, sqlite.Error: the state cannot be read.
-        """
+        """Return the blobs that the local state knows, with their residency here and in `other_regions`."""
         known_regions = {self.region, *other_regions}
 
         def query(txn: ReadTxn) -> dict[Digest, BlobRecord]:
@@ -369,12 +333,9 @@ class ThisMember:
                 offset += len(chunk)
 
     async def fetch(self, digests: Sequence[Digest], repository: str = "") -> None:
-        """Fetch those of the blobs that this member lacks, and wait for as long as that makes progress.
+        """Fetch the blobs that this member lacks, as an internal read of `repository`, and wait for them.
 
-        The bytes count as an internal read of `repository`.
-
-        Raises:
-            BlobNotFound: nothing has arrived for STALL_SECONDS, or a blob cannot be fetched to this region.
+        Raises BlobNotFound if nothing has arrived for STALL_SECONDS, or a blob cannot be fetched to this region.
         """
         progress = (-1, 0)
         deadline = 0.0
@@ -414,9 +375,6 @@ class ThisMember:
 
         Shares take turns, unless `take_turns` is false because the caller divides its executor between projects. Each
         executor has its own turns, so that the queries of pulls and pushes do not wait for those of reports.
-
-        Raises:
-            StateRejected, sqlite.Error: the state cannot be read.
         """
         loop = asyncio.get_running_loop()
         share = current_actor.get().share

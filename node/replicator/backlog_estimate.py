@@ -46,10 +46,7 @@ class BacklogEstimator:
         self._invalidated.set()
 
     def update(self, backlog: Backlog, *, complete: bool) -> None:
-        """Update the estimate from the backlog. Call this about once a second.
-
-        `complete` is true if the backlog contains every blob that is required and missing.
-        """
+        """Sample the backlog, about once a second. It is `complete` if it has every required, missing blob."""
         self._fetched_bytes = backlog.fetched_bytes
         self._complete = complete
         if complete:

@@ -141,10 +141,7 @@ class CacheEvictor:
         return False
 
     async def _scan_cache(self, read_local: LocalReader, shards: list[Shard]) -> tuple[int, list[CachedBlob]]:
-        """Return the total size of the cached blobs, and the least recently read of them.
-
-        Blobs that the metadata records here, or that the policy requires here, do not count as cached.
-        """
+        """Return the total size of the blobs that `_cached_only` selects, and the least recently read of them."""
         cached_bytes = 0
         oldest = list[CachedBlob]()
         for shard in shards:

@@ -203,12 +203,7 @@ class InventoryIndex(CacheIndex):
         return page
 
     async def _check_store_owner(self, member: str, store: StoreId, directory: PeerDirectory) -> None:
-        """Check that an inventory page describes the member's own store.
-
-        Raises:
-            PeerProtocolError: the page describes another store.
-            PeerError: the member's identity could not be fetched.
-        """
+        """Check that an inventory page describes the member's own store. Raises PeerError."""
         if store == self._blobs.store_id:
             raise PeerProtocolError(f"member {member} reports the same store ID as this node")
         if store != await directory.store_of(member):

@@ -54,14 +54,9 @@ def may_be_needed(metadata: ReaderPool, data_dir: Path, digest: Digest) -> bool:
 
 
 def check_residency(region: str, metadata: ReaderPool, digest: Digest) -> None:
-    """Check that the current metadata allows the blob in the region.
+    """Raise BlobDenied if a residency rule denies the blob in the region, or StoreFailed if that is unknown.
 
-    This applies to every download, whatever started it. A residency rule can be added while a blob is in flight, and
-    the source may not have applied the rule yet.
-
-    Raises:
-        BlobDenied: a residency rule denies the blob in the region.
-        StoreFailed: the metadata could not be read.
+    This applies to every download, because a rule can be added while a blob is in flight.
     """
     try:
         denied = metadata.read_blocking(lambda txn: is_denied(txn, region, digest))

@@ -41,10 +41,7 @@ log = logging.getLogger(__name__)
 
 
 class _SavedState(msgspec.Struct, array_like=True):
-    """The content of the saved file.
-
-    The model covers all pushes up to log index `index`, which was the last index at time `read_at_ms`.
-    """
+    """The saved file. Its model covers the pushes up to the log index `index`, the last one at `read_at_ms`."""
 
     index: int
     read_at_ms: int
@@ -52,10 +49,7 @@ class _SavedState(msgspec.Struct, array_like=True):
 
 
 class Prefetcher:
-    """The prefetch planner of one region, whose pull model is saved in `file`.
-
-    Apart from the constructor, only `plan` and `save` wait for I/O.
-    """
+    """The prefetch planner of one region, whose pull model is saved in `file`."""
 
     def __init__(self, region: str, file: Path, blobs: NodeStore) -> None:
         """Load the saved model. This blocks while it reads the file."""
@@ -138,10 +132,7 @@ class Prefetcher:
             log.warning("pull_model_save_failed", extra={"reason": str(error)})
 
     def _load(self) -> None:
-        """Load the saved model.
-
-        Pushes during a long downtime are skipped. No client could pull them here, so they would distort the model.
-        """
+        """Load the saved model. Skip the pushes of a long downtime, which no client could pull here."""
         try:
             saved = msgspec.msgpack.decode(self._file.read_bytes(), type=_SavedState)
             self._model = PullModel.decode(saved.model)

@@ -74,12 +74,9 @@ log = logging.getLogger("node.replicator")
 async def run_replicator(
     spec: ProcessSpec, blobs: NodeStore, on_failure: Callable[[], None] = lambda: None
 ) -> AsyncIterator[Fetcher]:
-    """Run the replicator for the duration of the block, and yield its fetcher.
+    """Run the replicator for the duration of the block, and yield its fetcher. Raises StoreError and OSError.
 
     If a background task fails, the failure is logged and `on_failure` is called.
-
-    Raises:
-        StoreError, OSError: a directory or the socket could not be opened.
     """
     config = spec.config
     region = config.node.region
@@ -240,11 +237,7 @@ async def _maintenance_loop(fetcher: Fetcher, downloads: DownloadStore, follower
 
 
 async def serve(spec: ProcessSpec) -> None:
-    """Run the replicator until SIGTERM, or until one of its background tasks fails.
-
-    Raises:
-        StoreError, IdentityError, OSError: the replicator could not start.
-    """
+    """Run until SIGTERM, or until a background task fails. Raises StoreError, IdentityError and OSError."""
     stopping = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
     start_heartbeat("replicator", stopping)

@@ -77,10 +77,7 @@ class Repairer:
             await asyncio.sleep(max(SCAN_SECONDS, pace.REPAIR_SCAN.pause_after(working_seconds)))
 
     async def _scan(self, on_work: Callable[[], None], read_local: LocalReader) -> float:
-        """Queue the missing blobs, update the report, and return the working time in seconds.
-
-        That excludes the wait for room in the queue, which can be days for a whole store.
-        """
+        """Queue the missing blobs, update the report, and return the seconds of work, without waits for room."""
         started_at = clock.monotonic()
         shards = await self._listing.shards(read_local)
         compared_ms = self._listing.checked_ms

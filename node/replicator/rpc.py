@@ -178,10 +178,9 @@ class ReplicatorClient:
     async def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[RangeProgress]:
         """Request a range of a blob, and yield its progress. The caller must stop when that is complete.
 
-        Raises:
-            TransferError, StoreError: the replicator could not fetch or store the blob.
-            ReplicatorUnavailable: the replicator disconnected, or sent nothing to any caller for SILENCE_SECONDS.
-                Before the first message of this call, the limit is CONNECT_TIMEOUT_SECONDS.
+        Raises TransferError and StoreError. ReplicatorUnavailable means that the replicator has disconnected, or has
+        sent nothing to any caller for SILENCE_SECONDS, or for CONNECT_TIMEOUT_SECONDS before its first message to this
+        one.
         """
         seconds = CONNECT_TIMEOUT_SECONDS
         try:

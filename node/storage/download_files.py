@@ -154,10 +154,7 @@ class LockedDownload:
         return position, verified, is_valid
 
     def discard_part_digests(self) -> None:
-        """Stop verifying against the part digests, and record only the verified bytes as received.
-
-        The caller is responsible for updating `pieces`.
-        """
+        """Stop using the part digests, and record only verified bytes as received. The caller updates `pieces`."""
         self._part_digests = None
         self._verifiers.clear()
         with disk_errors("writing a download"):
@@ -178,13 +175,7 @@ class LockedDownload:
         return self._hash.hexdigest() == digest.hex
 
     def commit(self, digest: Digest) -> int:
-        """Verify the complete download, store it durably as the blob, and return its size in bytes.
-
-        Raises:
-            DigestMismatch: the content does not match `digest`.
-            StoreFull: the disk is full.
-            StoreFailed: the disk or service failed.
-        """
+        """Verify the complete download, store it durably as the blob, and return its size in bytes."""
         size_bytes = self.hash_up_to(self.pieces.size_bytes)
         if self._has_imported_hash and not self.has_digest(digest):  # It may cover bytes that were fetched again.
             self._hash = new_hash(digest.algorithm)
@@ -295,10 +286,7 @@ class LockedDownload:
         return verifier.verified_end
 
     def _verifier_at(self, piece: int, reached: int) -> Verifier | None:
-        """Return the verifier of a piece that has been received up to `reached`.
-
-        If bytes were dropped or the download was resumed, the unverified bytes are read again to rebuild the verifier.
-        """
+        """Return the verifier of a piece at `reached`. After a drop or a resumption, it reads some bytes again."""
         verifier = self._verifiers.get(piece)
         if self._part_digests and (verifier is None or verifier.position != reached):
             verifier = self._verifiers[piece] = Verifier(self._part_digests, self._part_digests.start(reached))

@@ -37,10 +37,7 @@ _DOWNLOAD_ID = re.compile(r"([0-9a-f]{64,128}\.)?[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f
 
 
 class FilesystemDownload:
-    """A Download stored in local files.
-
-    `check_allowed` raises StoreError once the blob may no longer be stored here.
-    """
+    """A Download in local files. `check_allowed` raises StoreError once the blob may not be stored here."""
 
     def __init__(self, store: NodeStore, locked: LockedDownload, check_allowed: Callable[[], None]) -> None:
         self.pieces = locked.pieces
@@ -61,10 +58,7 @@ class FilesystemDownload:
         self.spans = self.pieces.split(min(span_bytes, self.pieces.piece_bytes))
 
     async def write(self, span: int, chunk: bytes) -> bool:
-        """Append `chunk` to a span, and return False if a part failed verification.
-
-        After a failed verification the piece's unverified bytes are dropped.
-        """
+        """Append `chunk` to a span, and return False if a part failed verification."""
         begin = self.spans.received_end(span)
         stop = begin + len(chunk)
         piece = self.pieces.index_at(begin)
@@ -195,14 +189,7 @@ class FilesystemDownloads:
             await asyncio.shield(threads.run(self._store.committers, partial(locked.commit_whole, content)))
 
     async def reader(self, download_id: str, size_bytes: int) -> FileReader:
-        """Open the data of a download that any process of this node has locked, or had a moment ago.
-
-        The reader stays usable even if the download is later committed or deleted.
-
-        Raises:
-            BlobNotFound: the download no longer exists.
-            StoreFailed: the disk failed.
-        """
+        """Open the data of any process's download. It stays readable after its end. Raises BlobNotFound."""
         if not _DOWNLOAD_ID.fullmatch(download_id):
             raise BlobNotFound(download_id[:64])
         job = partial(self._open, self._directory / download_id / "data", size_bytes)
@@ -250,13 +237,7 @@ class FilesystemDownloads:
         return locked
 
     def _require_free_space(self, size_bytes: int) -> None:
-        """Check that there is space for `size_bytes` plus the missing bytes of all active downloads.
-
-        Data files are sparse, so the file system does not reserve space for bytes that have not been written yet.
-
-        Raises:
-            StoreFull: too little space would remain.
-        """
+        """Raise StoreFull unless there is space for these bytes, and for the holes in the active downloads."""
         self._active = [download for download in self._active if download.is_locked]
         self._store.require_free_space(size_bytes + sum(download.missing_bytes for download in self._active))
 
@@ -277,13 +258,9 @@ class FilesystemDownloads:
 
 
 def discard_partial_copies(data_dir: Path, digests: Collection[Digest]) -> None:
-    """Delete a node's interrupted downloads of these blobs. Blocks.
+    """Delete a node's interrupted downloads of these blobs, and all idle data whose digest is unknown.
 
-    The idle copies of other members' uploads are deleted too, because their digests are unknown. So are the downloads
-    whose names have no digest.
-
-    Raises:
-        StoreFailed: one of the blobs is being downloaded, or the disk failed.
+    This blocks. It raises StoreFailed if one of the blobs is being downloaded.
     """
     for followed in (data_dir / FOLLOWED_UPLOADS_DIRECTORY).glob("*/data"):
         with suppress(UploadNotFound, UploadBusy):

@@ -105,10 +105,7 @@ class WriteQuorum:
         )
 
     def next(self, now: float) -> dict[str, list[Digest]]:
-        """Return the new requests to send, as a list of blobs for each member.
-
-        An empty list requests nothing, and only checks that the member is still alive.
-        """
+        """Return the blobs to request from each member now. An empty list only checks that it is still alive."""
         requests = defaultdict[str, set[Digest]](set)
         if not self._pending:
             for state in self._stale_members(now):
@@ -183,10 +180,7 @@ class WriteQuorum:
     def on_failure(
         self, member: str, requested: Collection[Digest], now: float, reason: str, *, excluded: bool = False
     ) -> None:
-        """Record that the member did not respond, or reported that its copies do not count.
-
-        The member's earlier confirmations are discarded and have to be repeated.
-        """
+        """Record that the member did not respond, or that its copies do not count. Its confirmations are void."""
         state = self._members[member]
         state.requested.difference_update(requested)
         state.unconfirmed.update(requested, state.stored)
@@ -258,10 +252,7 @@ class WriteQuorum:
         return {digest: regions for digest, regions in confirmed.items() if len(regions) < self._copies}
 
     def _group_pending(self) -> list[set[Digest]]:
-        """Group the blobs below their quorum that have the same state on every member.
-
-        Planning by group keeps the cost low for an image with thousands of blobs.
-        """
+        """Group the blobs below their quorum that have the same state everywhere, so that thousands cost little."""
         groups = [set(self._pending)] if self._pending else []
         for state in self._members.values():
             for subset in (state.recorded, state.requested, state.unconfirmed, state.stored):

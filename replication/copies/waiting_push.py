@@ -139,11 +139,7 @@ class WaitingPush:
         raise CopiesMissing(reason, quorum.missing_copies(now))
 
     async def try_second_copy(self) -> str:
-        """Wait for copies in two regions, or else in two stores. Return why they are missing, or "".
-
-        Raises:
-            TargetsBusy: the copies are late only because of other pushes.
-        """
+        """Wait for copies in two regions, or else two stores. Return why not, or "". Raises TargetsBusy."""
         await self._read_layout()
         stores = {store_of(member) for member in self._layout.members if member.is_full_region}
         copies = min(self._wait.copies, len(stores))

@@ -91,10 +91,7 @@ class _DeferredFetch(NamedTuple):
 
 
 class Fetcher:
-    """Runs all the blob transfers of a node.
-
-    Use it as an async context manager. On exit it cancels all transfers, which can be resumed later.
-    """
+    """Runs all the blob transfers of a node. At the end of its `async with` block, it suspends them."""
 
     def __init__(  # noqa: PLR0913
         self,
@@ -184,10 +181,7 @@ class Fetcher:
         return self._stats.report(self._transfers.values(), pid=pid, waiting=waiting, members=members)
 
     def sample(self) -> int:
-        """Sample the transfer rates, and return the total number of misses so far.
-
-        Call this about once a second. A miss is a requested blob that was not present locally.
-        """
+        """Sample the rates, about once a second. Return how many requested blobs have been missing so far."""
         self._stats.sample(self._transfers.values())
         return self._stats.misses
 
@@ -305,10 +299,7 @@ class Fetcher:
         return len(self._transfers) >= MAX_TRANSFERS + BACKGROUND_TRANSFERS
 
     def _suspend(self, transfer: Transfer) -> None:
-        """Stop a transfer, keep its partial download on disk, and queue it to be resumed.
-
-        If the queue is full, the transfer is dropped and the blob has to be requested again.
-        """
+        """Stop a transfer, keep its partial download, and queue it to be resumed if that queue has room."""
         transfer.suspended = True
         self._tasks[transfer].cancel()
         self._remove(transfer)
@@ -391,10 +382,7 @@ class Fetcher:
         return None
 
     def _start_planned(self, background: Collection[Transfer]) -> bool:
-        """Take the next planned blob if there is a slot for it, and return whether one was taken.
-
-        `background` contains the running transfers that have no readers.
-        """
+        """Take the next planned blob if the transfers without readers leave a slot. Return whether one was taken."""
         if _used_slots(background) >= BACKGROUND_TRANSFERS:
             return False
 
@@ -454,10 +442,7 @@ class Fetcher:
         return None
 
     def _is_unreachable(self, request: BlobRequest) -> bool:
-        """Return whether every source of the blob is currently unreachable.
-
-        Such blobs are skipped, because there may be thousands of them and each attempt would take a long time.
-        """
+        """Return whether every source is unreachable. Trying thousands of such blobs would take long."""
         sources = self._with_cached_sources(request).sources
         return bool(sources) and all(self._source.rtt_seconds(store) == math.inf for store in sources)
 

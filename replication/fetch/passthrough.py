@@ -201,11 +201,8 @@ class PassthroughManager:
     ) -> Passthrough:
         """Return a reader for the bytes from `start` to `stop` (exclusive), once the first bytes are available.
 
-        If too many streams are open, the call waits for its turn in a block of `while_waiting`.
-
-        Raises:
-            TransferError: the blob could not be fetched, or too many pulls are waiting.
-            StoreFull: the blob has no part digests, so nothing can be verified until all of it has been stored.
+        If too many streams are open, the call waits for its turn in a block of `while_waiting`. It raises
+        TransferError, or StoreFull if the blob has no part digests and so cannot be verified without being stored.
         """
         digests = request.part_digests
         if digests is None:

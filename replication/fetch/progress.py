@@ -43,10 +43,7 @@ class TransferProgress:
         changed.set()
 
     def readable_end(self, position: int, stop: int) -> int:
-        """Return the offset up to which a reader may read.
-
-        The reader may already read up to `position`, and its range ends at `stop`.
-        """
+        """Return the offset up to which a reader may read, if it has got to `position` and ends at `stop`."""
         if self.verified or self.matches_digest:
             return stop
         if self.download is None:
@@ -74,10 +71,7 @@ class TransferProgress:
         """Yield the same bytes, merging chunks that arrive close together, unless a reader needs them at once.
 
         A distant source delivers one TLS record at a time, and passing each record to a thread costs more than writing
-        it. If the request is cancelled, the buffered bytes (fewer than COALESCE_BYTES) are lost.
-
-        Raises:
-            PeerError: the stream failed. The bytes received before the failure are yielded first.
+        it. A PeerError is raised after the bytes that preceded it. A cancellation loses the buffered bytes.
         """
         buffer = bytearray()
         flush_at = 0.0
@@ -115,11 +109,7 @@ class RangeSubscription:
     async def updates(self) -> AsyncIterator[int]:
         """Yield the offset up to which the blob is readable, until the whole range is readable.
 
-        The first value is yielded when the download has been opened. Further values follow whenever the offset
-        advances.
-
-        Raises:
-            TransferError, StoreError: the transfer failed.
+        The first value is yielded when the download has been opened. Raises TransferError and StoreError.
         """
         transfer = self.transfer
         start = self.limit

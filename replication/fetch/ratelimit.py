@@ -61,10 +61,7 @@ class _Waiter:
 
 
 class Bucket:
-    """A token bucket that limits traffic of the given `priorities` to `bytes_per_second`.
-
-    It must be used from a single event loop.
-    """
+    """A token bucket that limits traffic of the given `priorities`. Use it from one event loop."""
 
     def __init__(self, bytes_per_second: int, priorities: Collection[Priority] = tuple(Priority)) -> None:
         max_slice_bytes = bytes_per_second // SLICES_PER_SECOND
@@ -144,10 +141,7 @@ class BandwidthLimiter:
         self._buckets: dict[BandwidthLimit, Bucket] = {}
 
     def configure(self, limits: Sequence[BandwidthLimit], now_ms: int) -> None:
-        """Activate those of `limits` that apply to this region at time `now_ms`.
-
-        Consumers that are waiting for a limit that no longer applies move on to the active limits.
-        """
+        """Activate those of `limits` that apply to this region at time `now_ms`, also for waiting consumers."""
         hour = now_ms // 3_600_000 % 24
         for_region = [limit for limit in limits if not limit.targets or self._region in limit.targets]
         active = [limit for limit in for_region if limit.applies_at(hour)]

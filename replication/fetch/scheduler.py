@@ -83,10 +83,7 @@ class RateWindow:
         return True
 
     def recent_rate(self, now: float, min_seconds: float = 0.0) -> float:
-        """Return the rate of the last full window, or of the partial first window.
-
-        A partial window is treated as at least `min_seconds` long.
-        """
+        """Return the rate of the last full window, or of the first one so far but over at least `min_seconds`."""
         if self.rate is not None:
             return self.rate
         return self._bytes / max(now - self._started_at, min_seconds) if now > self._started_at else 0.0
@@ -213,10 +210,7 @@ class RangeScheduler:
             self._sources.setdefault(source, _SourceState(source))
 
     def next(self, needed_offsets: Sequence[int], now: float) -> RangeRequest | None:
-        """Return the next request to start, or None if there is none at the moment.
-
-        `needed_offsets` lists the offsets that readers are waiting for, the most important first.
-        """
+        """Return the next request to start, or None. Readers wait for `needed_offsets`, the most urgent first."""
         if not self.max_requests:
             return None
         limit = min(self.max_requests, NEAR_REQUESTS if self.has_near_source else MAX_REQUESTS)
@@ -299,10 +293,7 @@ class RangeScheduler:
                 request.invalidated = True
 
     def invalidate_range(self, start: int, stop: int) -> None:
-        """Invalidate the requests that started between the offsets `start` and `stop`.
-
-        The unverified bytes in that range were discarded, so data from those requests would leave a gap.
-        """
+        """Invalidate the requests that started between two offsets, whose unverified bytes were discarded."""
         for request in self.requests:
             if start <= request.start < stop:
                 request.invalidated = True
@@ -321,10 +312,7 @@ class RangeScheduler:
         return overdue_seconds > 0 and overdue_seconds > self._queueing_allowance(request, now)
 
     def is_finishing(self, request: RangeRequest, now: float) -> bool:
-        """Return whether the request's remaining bytes are probably all in flight already.
-
-        If so, its source has capacity for another request.
-        """
+        """Return whether the request's remaining bytes are probably in flight, so that another one can start."""
         rtt_seconds = self._rtt_seconds(request.source)
         if self._window is None or rtt_seconds > SILENCE_SECONDS:
             return False

@@ -1,14 +1,4 @@
-"""The sources of a blob, the request to fetch it, and the errors that a transfer can raise.
-
-TransferError
-├── SourcesUnreachable      no source is reachable, or every source failed during the transfer
-│   └── HoldersUnreachable  the same, with the names of the members for the client
-├── BlobLost                every source reports that it does not have the blob
-├── TransferCorrupt         the received bytes do not match the blob's digest
-├── TransferAborted         the process that was downloading the blob has stopped
-├── TooManyTransfers        too many requests are already waiting for blobs
-└── ReplicatorUnavailable   the replicator process does not respond
-"""
+"""The sources of a blob, the request to fetch it, and the errors that a transfer can raise."""
 
 from __future__ import annotations
 
@@ -56,10 +46,7 @@ class AdvertisedSources:
         self._exhausted_since: float | None = None
 
     def poll(self, now: float, *, exhausted: bool) -> Iterable[StoreId]:
-        """Return the currently known sources.
-
-        The result is empty if the previous lookup was recent, unless all sources are `exhausted`.
-        """
+        """Return the currently known sources, or none if the last lookup was recent and they are not `exhausted`."""
         if not exhausted and now < self._next_lookup_at:
             return ()
         self._lookups += 1
@@ -134,11 +121,7 @@ class BlobSource(Protocol):
     def stream_blob(
         self, store: StoreId, digest: Digest, start: int, stop: int, reason: TransferReason = NO_REASON
     ) -> AbstractAsyncContextManager[RangeResponse]:
-        """Stream the bytes from `start` to `stop` (exclusive) of the blob in `store`. That store counts them.
-
-        Raises:
-            PeerError: the request failed. Every wait has a timeout.
-        """
+        """Stream the bytes from `start` to `stop` (exclusive). Every wait has a timeout. Raises PeerError."""
 
     def rtt_seconds(self, store: StoreId) -> float:
         """Return the last measured round-trip time to the store, or infinity if it is unknown."""
@@ -203,11 +186,7 @@ def message_batches(requests: Iterable[BlobRequest]) -> Iterator[list[BlobReques
 
 
 def require_size(stream: RangeResponse, size_bytes: int) -> None:
-    """Check that the source reports the expected size for the blob.
-
-    Raises:
-        PeerProtocolError: the size is different.
-    """
+    """Raise PeerProtocolError unless the source reports this size for the blob."""
     if stream.size_bytes != size_bytes:
         raise PeerProtocolError(f"the source reports a blob size of {stream.size_bytes} bytes, expected {size_bytes}")
 

@@ -26,10 +26,7 @@ MAX_TOTAL_BYTES = 8 * 1024 * 1024  # Limits the memory for stripes that arrive o
 
 
 def stripe_size(total_bytes: int, max_stripes: int) -> int:
-    """Return the stripe size in bytes at which blobs of `total_bytes` in all share `max_stripes` connections.
-
-    The result is 0 if the blobs should not be striped.
-    """
+    """Return the stripe size at which blobs of `total_bytes` share `max_stripes` connections, or 0 for none."""
     if max_stripes < 2 or total_bytes > MAX_TOTAL_BYTES:
         return 0
     return max(MIN_STRIPE_BYTES, math.ceil(total_bytes / max_stripes))

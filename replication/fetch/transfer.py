@@ -155,10 +155,7 @@ class Transfer(TransferProgress):
         return not self.subscriptions and not (self.download and self.download.pieces.complete)
 
     async def run(self, blobs: BlobStore, downloads: DownloadStore, after: Collection[asyncio.Task[None]] = ()) -> None:
-        """Download the blob into `blobs`, with or without readers. Errors are stored in `failure`.
-
-        The download starts when the tasks in `after`, which may have locked the partial download, have finished.
-        """
+        """Download the blob once the tasks in `after` have unlocked its data. Errors are stored in `failure`."""
         try:
             if after:
                 await asyncio.wait(after)
@@ -275,11 +272,7 @@ class Transfer(TransferProgress):
         await self._writes.wait()
 
     def _dispatch(self, download: Download, scheduler: RangeScheduler) -> None:
-        """Cancel overdue range requests and start new ones.
-
-        Raises:
-            StoreError: an earlier disk operation failed.
-        """
+        """Cancel overdue range requests and start new ones. Raises the StoreError of an earlier write."""
         now = clock.monotonic()
         if self._disk_failure:
             raise self._disk_failure
@@ -294,22 +287,14 @@ class Transfer(TransferProgress):
             self.requests[new_request] = asyncio.create_task(self._run_request(download, scheduler, new_request))
 
     def _create_scheduler(self, download: Download) -> RangeScheduler:
-        """Create the scheduler for the download.
-
-        If the blob cannot be verified part by part, one source is used for as long as it delivers. Corrupt data could
-        not be attributed to one of several sources.
-        """
+        """Create a scheduler. Without part digests it keeps to one source, so that corruption can be attributed."""
         spread = download.pieces.verifiable
         return RangeScheduler(
             download.spans, self.blob_request.sources, rtt_seconds=self._source.rtt_seconds, spread=spread
         )
 
     async def _retry_without_part_digests(self, download: Download, scheduler: RangeScheduler) -> RangeScheduler:
-        """Handle the exhaustion of all sources by retrying without part digests, and return a new scheduler.
-
-        Raises:
-            TransferError: the sources did not fail because of the part digests, so a retry cannot help.
-        """
+        """Return a new scheduler if the part digests may have failed all sources. Otherwise raise TransferError."""
         if scheduler.all_not_found:
             raise BlobLost("the blob is missing from every store that should have it", self.blob_request.digest)
         if not scheduler.all_corrupt:

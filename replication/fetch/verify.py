@@ -13,10 +13,7 @@ from consensus.model.parts import PART_DIGEST_BYTES, new_hasher, part_at, part_d
 
 @dataclass(frozen=True, slots=True)
 class PartDigests:
-    """The expected digests of a blob's parts.
-
-    A blob without part digests is treated as a single part, and is verified against its own digest.
-    """
+    """The expected digests of a blob's parts. A blob without any is one part, with its own digest."""
 
     digest: Digest
     size_bytes: int
@@ -24,10 +21,7 @@ class PartDigests:
 
     @classmethod
     def for_blob(cls, digest: Digest, size_bytes: int, part_digests: bytes) -> PartDigests | None:
-        """Return the digests for a blob, or None if it has no part digests and is larger than one piece.
-
-        Such a blob is too large to buffer until it can be verified.
-        """
+        """Return the digests for a blob, or None if it has none and is too large to buffer as one part."""
         return cls(digest, size_bytes, part_digests) if part_digests or size_bytes <= parts.PART_BYTES else None
 
     def start(self, offset: int) -> int:

@@ -409,10 +409,7 @@ class PeerClient:
         return clock.monotonic() - started_at
 
     async def request(self, member: str, request: PeerRequest) -> PeerResponse:
-        """Send a request to a member and return the whole response.
-
-        If the response arrives before the request body has been sent in full, the rest of the body is not sent.
-        """
+        """Send a request and return the whole response. An early response ends the sending of the body."""
         body = request.body
         options = {
             "data": io.BytesIO(body)
@@ -521,10 +518,7 @@ def _is_size(text: str) -> bool:
 
 
 def _validate_range(response: aiohttp.ClientResponse, start: int, stop: int) -> int:
-    """Check that the response covers the requested range, and return the size of the whole blob.
-
-    The range may be cut short by the end of the blob.
-    """
+    """Check that the response has the range, as far as the blob does, and return the size of the blob."""
     byte_range, _, size = response.headers.get("content-range", "").removeprefix("bytes ").partition("/")
     if response.status == 206 and _is_size(size):
         size_bytes = int(size)

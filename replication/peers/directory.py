@@ -1,14 +1,6 @@
 """Maps cluster members to the node and store IDs that they report, and defines the peer errors.
 
 An identity is cached until a request to that member fails. A lookup that finds no match refreshes all identities.
-
-    PeerError
-    ├── PeerUnreachable     the connection failed, broke or timed out
-    │   └── PeerBusy        the member was late or refused the request, but it responds to others
-    ├── PeerProtocolError   the response does not match the request
-    ├── PeerBlobNotFound    the member does not have the blob
-    ├── UploadEnded         the member no longer has the upload
-    └── PeerBlobDenied      the member will not send the blob to this region
 """
 
 from __future__ import annotations
@@ -60,10 +52,7 @@ class PeerBlobDenied(PeerError):
 
 
 class PeerIdentity(Struct, frozen=True, omit_defaults=True):
-    """The identity that a member reports.
-
-    If `shares_store` is true, other members in the same region may use the same store.
-    """
+    """The identity that a member reports. With `shares_store`, others in its region may use the same store."""
 
     member: str
     node_id: str
@@ -81,11 +70,7 @@ FetchIdentity = Callable[[str], Awaitable[PeerIdentity]]
 
 
 class PeerDirectory:
-    """A cache of the other members' identities.
-
-    `fetch_identity` requests one member's identity. It must return or raise PeerError within a bounded time.
-    `members` may change while the directory is in use.
-    """
+    """A cache of the identities of `members`, which may change. `fetch_identity` raises PeerError in time."""
 
     def __init__(self, members: Collection[str], fetch_identity: FetchIdentity) -> None:
         self.members = members
@@ -112,11 +97,7 @@ class PeerDirectory:
         return await self._find(lambda identity: identity.store_id == store_id)
 
     async def store_of(self, member: str) -> StoreId | None:
-        """Return the member's store ID, or None if another member has already claimed that ID.
-
-        Raises:
-            PeerError: the identity is not cached and could not be fetched.
-        """
+        """Return the member's store ID, or None if another member has claimed that ID. Raises PeerError."""
         if member not in self._cache:
             self.update(await self._fetch_identity(member))
         identity = self._cache.get(member)
@@ -131,10 +112,7 @@ class PeerDirectory:
         return next((identity for identity in self.last_known.values() if identity.store_id == store_id), None)
 
     def update(self, identity: PeerIdentity) -> None:
-        """Cache an identity that a member has just reported.
-
-        If two members claim the same store, the first claim wins, unless both are configured to share the store.
-        """
+        """Cache a reported identity. If two members claim a store that they do not share, the first one wins."""
         owner = self.find_cached_by_store(identity.store_id)
         if owner not in {None, identity.member} and not identity.may_share_store_with(self._cache[owner]):
             log.error("duplicate_store_id", extra={"store": identity.store_id, "members": [owner, identity.member]})
@@ -173,10 +151,7 @@ class PeerDirectory:
         return next((member for member, identity in self._cache.items() if matches(identity)), None)
 
     def _refresh_all(self) -> None:
-        """Start an identity request to every member that has not had one recently.
-
-        The requests are rate-limited because any client can send an upload ID that names a nonexistent node.
-        """
+        """Request the identities, but not too often, because any client can name a nonexistent node."""
         now = clock.monotonic()
         for member in self.members:
             requested_at = self._requested_at.get(member, -TICK_SECONDS)

@@ -59,11 +59,7 @@ class InventoryPage(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def decode(cls, body: bytes) -> InventoryPage:
-        """Decode and validate a page.
-
-        Raises:
-            PeerProtocolError: `body` is not a valid page.
-        """
+        """Decode and validate a page. Raises PeerProtocolError."""
         try:
             page = msgspec.msgpack.decode(body, type=cls)
             for packed in (*page.added, *page.removed):
@@ -94,11 +90,7 @@ class InventoryCursor:
     synced: bool = False
 
     def advance(self, page: InventoryPage) -> InventoryCursor:
-        """Return the cursor that results from applying `page`.
-
-        Raises:
-            PeerProtocolError: the page neither continues from this cursor nor restarts from 0.
-        """
+        """Return the cursor after `page`. Raises PeerProtocolError unless the page starts here or at 0."""
         if (page.incarnation, page.begin) == (self.incarnation, self.position):
             compacted = self.compacted
             round_number = self.round

@@ -154,11 +154,7 @@ class PeerRequester(Protocol):
     """A client that sends requests to the other members."""
 
     async def request(self, member: str, request: PeerRequest) -> PeerResponse:
-        """Send a request to `member` and return its response, within a bounded time after the body ends.
-
-        Raises:
-            PeerError: the request failed.
-        """
+        """Send a request and return its response, within a bounded time after the body ends. Raises PeerError."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -62,12 +62,7 @@ class PeerConnector(TCPConnector):
         self._handshakes = TaskSet()
 
     async def connect(self, req: ClientRequest, traces: list[Trace], timeout: ClientTimeout) -> Connection:  # noqa: ASYNC109
-        """Return the idle connection that was released last, or open a new one.
-
-        Raises:
-            TimeoutError: no connection was available within `timeout.connect` seconds.
-            aiohttp.ClientError: the connection or its handshake failed.
-        """
+        """Return the idle connection that was released last, or a new one. Raises TimeoutError and ClientError."""
         connection = await self._connect(req, traces, timeout)
         last_connection.set((connection.transport, round_trips_of(connection.transport)))
         return connection

@@ -22,10 +22,7 @@ class EtaEstimator:
         self._last_count: tuple[int, int] | None = None
 
     def sample(self, now: float, fetched_bytes: int, *, is_done: bool) -> None:
-        """Record the total bytes fetched so far. Call this once a second.
-
-        `is_done` means that nothing is missing any more, and resets the estimate.
-        """
+        """Record the total bytes fetched so far, once a second. `is_done` resets the estimate."""
         if is_done:
             self._meter = RateMeter(now, fetched_bytes, seconds=RATE_WINDOW_SECONDS)
             self._last_count = None

@@ -19,10 +19,7 @@ LOW_WATERMARK = 0.9
 
 @dataclass(frozen=True, slots=True, order=True)
 class CachedBlob:
-    """A blob in a store that the metadata does not record as one of its locations.
-
-    `read_at` is the time at which it was last read, or at which it was stored.
-    """
+    """A blob that the metadata does not record in its store, and the time of its last read or its arrival."""
 
     read_at: float
     digest: Digest
@@ -30,11 +27,7 @@ class CachedBlob:
 
 
 def is_evictable(local_store: StoreId, recorded: Collection[StoreId], confirmed: Collection[StoreId]) -> bool:
-    """Return whether `local_store` may evict a blob.
-
-    `recorded` lists the blob's locations in the metadata, and `confirmed` lists the stores that have just confirmed
-    that they have it.
-    """
+    """Return whether a store may evict a blob, given the recorded stores and those that have just confirmed it."""
     return local_store not in recorded and any(store in confirmed for store in recorded)
 
 

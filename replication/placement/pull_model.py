@@ -33,10 +33,7 @@ _NUMBERS = re.compile("[0-9a-f]{7,}|[0-9]+")
 
 
 class TagPattern(NamedTuple):
-    """A group of images that are pushed for the same purpose.
-
-    In `tags`, # stands for each number or commit hash.
-    """
+    """A group of images with the same purpose. In `tags`, # stands for each number or commit hash."""
 
     repository: str
     tags: str
@@ -190,11 +187,7 @@ class PullModel:
 
     @classmethod
     def decode(cls, packed: bytes) -> PullModel:
-        """Decode a model that was produced by `encode`.
-
-        Raises:
-            ValueError: `packed` is not a valid model.
-        """
+        """Decode a result of `encode`. Raises ValueError."""
         try:
             patterns, scheduled = msgspec.msgpack.decode(packed, type=_ENCODED_TYPE)
         except DECODE_ERRORS as error:

@@ -224,10 +224,7 @@ class PolicyScan:
         return fetches
 
     def requires(self, txn: ReadTxn, digest: Digest) -> bool:
-        """Return whether any image requires the blob in this region.
-
-        The result is also True if too many manifests reference the blob to check them all.
-        """
+        """Return whether any image requires the blob in this region, or too many reference it to check them all."""
         if self.region not in self.policy.target_regions:
             return False
         referencing = txn.manifests_referencing(digest, MAX_RELATED_MANIFESTS)

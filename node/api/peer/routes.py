@@ -32,13 +32,7 @@ def _route[S, Q: msgspec.Struct, R: MemberReply](call: PeerCall[S, Q, R], servic
 
 
 async def read_body[B: msgspec.Struct](request: Request, body_type: type[B]) -> B:
-    """Read the JSON request body and decode it as the given type.
-
-    Raises:
-        MalformedRequest: the body is not valid for that type.
-        ContentTooLarge: the body exceeds MAX_BODY_BYTES.
-        ClientClosedRequest: the peer disconnected.
-    """
+    """Decode the JSON request body. Raises MalformedRequest, ContentTooLarge and ClientClosedRequest."""
     body = bytearray()
     async for chunk in request.chunks():
         body += chunk

@@ -150,11 +150,7 @@ class DurabilityGate:
 def _referenced_blobs(
     repository: RepositoryName, facts: ManifestFacts, unrecorded: Mapping[Digest, PushedBlob], txn: ReadTxn
 ) -> dict[Digest, PushedBlob]:
-    """Return all blobs that the manifest, its descendants and their referrers reference. Each manifest is read once.
-
-    Raises:
-        InvalidManifest: there are more blobs, manifests or references than a durable push supports.
-    """
+    """Return the blobs of a manifest, its descendants and their referrers. Raises InvalidManifest for too many."""
     digests = dict.fromkeys(facts.blobs)
     unread = list(dict.fromkeys(facts.manifests))
     manifests = set(unread)

@@ -33,10 +33,7 @@ class StoreReachability:
         self._probes = TaskSet()
 
     async def any_delivers(self, stores: Collection[StoreId], digest: Digest, size_bytes: int) -> bool:
-        """Return whether a store confirms that it has the blob, with this size.
-
-        `stores` are the ones that should have it. If none of them does, every other member is asked.
-        """
+        """Return whether one of `stores`, or else any other member, confirms that it has the blob with this size."""
         probes = [self._probe(store, digest, size_bytes, is_expected=True) for store in stores]
         store = await self._first_found(probes) or await self.find_source(stores, digest, size_bytes)
         return store is not None

@@ -136,11 +136,7 @@ class UnverifiedReader(BlobReader):
         download.add_reader()
 
     async def read(self, offset: int, length: int) -> bytes:
-        """Read up to `length` bytes at `offset`, waiting until there are some.
-
-        Raises:
-            TransferError: the download has failed, or its bytes were wrong.
-        """
+        """Wait for up to `length` bytes at `offset`. Raises TransferError if the download fails or is corrupt."""
         download = self._download
         while not self._forwarded and not download.stored.done():
             changed = download.changed

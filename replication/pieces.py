@@ -1,7 +1,5 @@
 """Tracks how much of each piece of a blob has been received and verified. Does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from consensus.model import parts

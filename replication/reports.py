@@ -5,8 +5,6 @@ Times are in seconds, except that `_ms` fields are wall-clock timestamps in mill
 last RATE_SECONDS.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 MAX_FAILURES = 50

@@ -5,8 +5,6 @@ Every method that reads or writes can raise StoreFailed, and every one that adds
 docstrings name only the other errors.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import NamedTuple, Protocol

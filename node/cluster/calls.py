@@ -7,8 +7,6 @@ Every call is a POST request. Members may run different releases during an upgra
 and a new field needs a default value.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A client that queries the members of the cluster through their peer APIs, with a timeout per request."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Sequence
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Until then a copy is an ordinary cached one. Pulls find it, and the leader records it if the other copies are lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable, Sequence

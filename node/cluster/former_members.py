@@ -4,8 +4,6 @@ Each member has its own. An orderly removal copies them to a member that stays, 
 `former/<region>.<name>.<id>/` in the layout of a data directory. Any other removal leaves a gap.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple

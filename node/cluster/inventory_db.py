@@ -4,8 +4,6 @@ Each start of the node uses a new SQLite file. Only the replicator writes it, an
 survive a process restart but not a power loss, so it is never synced to disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import closing, suppress

@@ -7,8 +7,6 @@ A member confirms a blob only if its own store has it, synced under its final na
 protects it from garbage collection for an hour.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ The membership has the regions and the roles. Each member publishes its store in
 may share a store, and a node that rejoins with its disk has a new member id but the same store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

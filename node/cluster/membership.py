@@ -1,7 +1,5 @@
 """This node's view of the members of its cluster, which follows the membership in the local state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import AsyncExitStack, suppress
 

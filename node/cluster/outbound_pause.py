@@ -4,8 +4,6 @@ The cluster of which the backup was taken may still be running. Its copy would m
 its webhooks, and prune its backups.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from consensus.state.read.internal_kinds import InternalKind

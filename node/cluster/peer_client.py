@@ -1,7 +1,5 @@
 """Construction of the client for the other members' peer APIs. Only cluster members import this module."""
 
-from __future__ import annotations
-
 from node.cluster.membership import MemberView
 from node.config.schema import Config
 from node.pki.peer_tls import client_context

@@ -1,7 +1,5 @@
 """Reads of the limited roles, witness and edge. A member with one of them gets no copies, and counts as none."""
 
-from __future__ import annotations
-
 from consensus.model.members import Role
 from consensus.model.policy import NO_POLICY, CurrentPolicy
 from consensus.state.read.cluster import get_membership

@@ -1,7 +1,5 @@
 """The settings that apply to the whole cluster, which are in the `ClusterSettings` resource (decision 58)."""
 
-from __future__ import annotations
-
 import math
 from ipaddress import ip_network
 from typing import Annotated

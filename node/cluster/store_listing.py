@@ -8,8 +8,6 @@ request: it reads the listing that `node.maintenance.bucket_cleanup` keeps for a
 A listing is always somewhat out of date. Check the state and the file again before deleting or fetching a blob.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Iterator

@@ -7,8 +7,6 @@ Every process checks the store before it uses it, and the maintenance process wr
 A standalone node needs no such record. It generates its ids itself, and opening the store compares them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -5,8 +5,6 @@ have side effects. A method that reads the store raises StoreError, and one that
 and sqlite.Error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import defaultdict

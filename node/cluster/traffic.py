@@ -4,8 +4,6 @@ The member that answers the request counts, because every kind of transfer ends 
 fails. A handler that sends or receives blob data calls `count_sent` or `count_received`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import NamedTuple

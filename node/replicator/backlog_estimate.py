@@ -5,8 +5,6 @@ therefore separately counts every blob in the metadata that is required here and
 of a core.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Connects `replication.fetch.delta` to this node's state, store and peers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

@@ -6,8 +6,6 @@ The cache is measured whenever it may have changed, using at most a fifth of a c
 is recorded on its file, so that it survives a restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import defaultdict

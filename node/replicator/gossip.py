@@ -3,8 +3,6 @@
 An error here can hide some cached copies, but never fails a transfer. It is logged, and the operation is retried.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The source counts the bytes that it sends (`node.cluster.traffic`). Only the des
 and which were pulled. The replicator writes both to the member's usage file, where the `usage` feature collects them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

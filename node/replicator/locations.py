@@ -1,7 +1,5 @@
 """Looks up a blob's current locations and residency, which may have changed since its fetch was planned."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path

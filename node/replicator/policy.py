@@ -8,8 +8,6 @@ No state has to survive a crash: stored blobs stay stored, and partial downloads
 controller only waits for one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -4,8 +4,6 @@ Prefetches have a lower priority than every policy rule. The pull model is saved
 and pushes during the downtime are read from the metadata. Pulls in the last few minutes before a crash are lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable

@@ -7,8 +7,6 @@ The process owns the node's blob downloads and their connections, and keeps conn
 open. However the process ends, partial downloads stay on disk and are resumed by the next request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -5,8 +5,6 @@ is restored from an older backup. The node compares its store with the metadata 
 this on disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

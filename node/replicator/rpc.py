@@ -9,8 +9,6 @@ subscription is silent while it waits, so any message on the connection shows th
 
 # ruff: noqa: D102  The methods of the client document the calls.
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress

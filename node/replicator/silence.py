@@ -1,7 +1,5 @@
 """Tells a replicator that is hung or dead from one that is busy, with one timer for all the calls that wait for it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Coroutine

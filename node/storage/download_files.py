@@ -3,8 +3,6 @@
 Everything in this module blocks, runs in worker threads, and raises StoreError.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

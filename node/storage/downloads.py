@@ -7,8 +7,6 @@ available. An interrupted download is resumed by the next fetch of the same blob
 a long time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

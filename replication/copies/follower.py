@@ -8,8 +8,6 @@ The bytes come in range requests, within the same limits as those of a blob. Onl
 requested, because slices that waited for new data would arrive in a burst, long after their bandwidth was acquired.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable

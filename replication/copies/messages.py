@@ -1,7 +1,5 @@
 """The request that makes copies at a member, and the reports with which the member responds."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, NamedTuple
 
 from msgspec import Meta, Struct

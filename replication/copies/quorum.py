@@ -11,8 +11,6 @@ makes no progress, fails or responds late, another member is tried in parallel. 
 backoff, since it may have all the blobs by then.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field

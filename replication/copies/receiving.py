@@ -1,7 +1,5 @@
 """Has a member's fetcher get the blobs of one request for copies, and reports the progress."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import ExitStack

@@ -3,8 +3,6 @@
 Whatever is waiting goes into the next batch, so a backlog makes each copy cheaper. A slow send never becomes a fetch.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import aclosing

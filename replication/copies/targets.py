@@ -1,7 +1,5 @@
 """The members that get the copies of a gateway's pushes: their order, and whether each one is busy or unreachable."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncGenerator, Collection, Mapping, Sequence

@@ -5,8 +5,6 @@ manifest then finds the copies done, or nearly so, and its client never waits lo
 fails is replaced by the next. If none is left, the upload runs at full speed, and the manifest asks for the rest.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Sequence

@@ -5,8 +5,6 @@ member gets one request, which stays open and streams the progress. Only an erro
 another member. A failed push leaves no state here, but the copied blobs stay where they are and a retry finds them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -6,8 +6,6 @@ ordinary transfer, which tries the other sources, blames a corrupt one and repor
 a batch: it starts a transfer of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence

@@ -5,8 +5,6 @@ record for each chunk: its length, and the first bytes of its BLAKE3 digest. The
 propose matches. The part digests or the blob's digest verify the result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import struct

@@ -9,8 +9,6 @@ One request fetches all the gaps in a slice of the blob, so there are no more re
 stored. After any error the transfer continues without the base, and no source is blamed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -13,8 +13,6 @@ alongside the others or is resumed later. Small blobs from distant sources need 
 small image arrive together. Small copies and repairs are fetched in batches (`replication.fetch.batches`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """The results of finished transfers, as metrics and traces name them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

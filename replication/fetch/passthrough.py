@@ -3,8 +3,6 @@
 A gateway does this while the node's disk is full, or while its store or its replicator does not work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable

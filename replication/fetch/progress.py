@@ -1,7 +1,5 @@
 """Download progress, as seen by the readers waiting for a blob."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 

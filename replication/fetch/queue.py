@@ -6,8 +6,6 @@ but only of large ones that have not waited that long yet. Large blobs also neve
 keep them for minutes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from bisect import bisect_left, insort

@@ -9,8 +9,6 @@ a little bandwidth in advance, at the expense of the others. To prevent starvati
 once it has been overtaken by many times its own size.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence

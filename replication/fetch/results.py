@@ -1,7 +1,5 @@
 """Logs, counts and announces the results of a fetcher's transfers."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from dataclasses import dataclass

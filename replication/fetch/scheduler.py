@@ -19,8 +19,6 @@ sources, its piece becomes suspect. A suspect piece is requested from one source
 verification.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The sources of a blob, the request to fetch it, and the errors that a transfer can raise."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager

@@ -1,7 +1,5 @@
 """Statistics on finished fetches, and the rates of active transfers. Does no I/O."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple

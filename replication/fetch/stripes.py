@@ -6,8 +6,6 @@ windows of several connections add up, and 28 of them need two. A *stripe* is th
 carries. Each stripe is an ordinary range request, so the source needs no support for this (decision 51).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Mapping

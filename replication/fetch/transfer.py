@@ -18,8 +18,6 @@ If the data from every source fails verification, the part digests in the log ma
 once more without them, and readers see no more of it until the whole blob matches its digest.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import defaultdict

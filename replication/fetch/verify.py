@@ -1,7 +1,5 @@
 """Verifies a blob part by part while it is being received. Does no I/O."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 from typing import Any

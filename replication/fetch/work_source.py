@@ -1,7 +1,5 @@
 """The interface through which the fetcher gets its background work."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from consensus.model.names import Digest

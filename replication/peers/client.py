@@ -4,8 +4,6 @@ A member's certificate must contain the name `<member>.<cluster id>.meridian`. E
 of connections is bounded. The errors are listed in `replication.peers.directory`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import math

@@ -1,7 +1,5 @@
 """The requests with which a transfer fetches only what changed (see `replication.fetch.delta`)."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 

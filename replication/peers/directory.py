@@ -3,8 +3,6 @@
 An identity is cached until a request to that member fails. A lookup that finds no match refreshes all identities.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection

@@ -12,8 +12,6 @@ drops the entries that were not sent again.
 Advertised locations are only hints. A wrong one costs a single request and is then removed with `report_missing`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated

@@ -5,8 +5,6 @@ lost. The log shares that link. The limit therefore falls when the kernel's roun
 process does not delay that signal. Each process of a node has its own limit, and all of them react to the same queue.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """Headers, constants and message types for requests between nodes."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field

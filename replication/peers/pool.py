@@ -1,7 +1,5 @@
 """The pool of idle connections to the other members."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

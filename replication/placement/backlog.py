@@ -1,7 +1,5 @@
 """Orders the blobs that a region needs but does not have yet. Does no I/O and reads no clock."""
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_left
 from collections import Counter

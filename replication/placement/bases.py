@@ -3,8 +3,6 @@
 The guess comes from manifests, which clients write. A wrong one only wastes some work.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The rate counts only completely stored blobs, so it includes every cause of dela
 slow links. The estimate simply extrapolates the last few minutes. There is no estimate while nothing is being stored.
 """
 
-from __future__ import annotations
-
 from replication.fetch.stats import RateMeter
 
 RATE_WINDOW_SECONDS = 600.0

@@ -5,8 +5,6 @@ the blob. Any other copy may be evicted once one of the recorded stores has just
 number of stores can therefore evict at the same time, because none relies on a copy that another may be removing.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 `plan_copies` makes that decision for pushes, background copies, drains, removals and residency rules alike.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Collection, Iterable, Mapping

@@ -9,8 +9,6 @@ Each further tag or index can only select more, so no writer can push something 
 the manifests are too many or too large to read, the rule applies as if it had no platforms.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress

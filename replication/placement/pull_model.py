@@ -10,8 +10,6 @@ Replaying that history shows whether prefetching would have helped, and how long
 if only the last build of each day is pulled, at night, then waiting skips the builds that are replaced earlier.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """The queries of the pull model, of the scan of one project, and of the links between manifests."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from consensus.db.damage import verified_manifest

@@ -7,8 +7,6 @@ If a rule lists more regions than its `min_regions`, each repository ranks the r
 Adding or removing a region moves nothing between the other regions, and no coordination is needed.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

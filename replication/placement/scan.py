@@ -6,8 +6,6 @@ Each push and each new tag is evaluated separately, because it can make a region
 A scan therefore misses nothing if it sees every log entry after some index, and everything before that index once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import cache, partial

@@ -7,8 +7,6 @@ and late otherwise. An SLO is the share of images that must be on time. The burn
 used: at 1 the SLO is just met, and at 10 a month's budget is used up in three days.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass

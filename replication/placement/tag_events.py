@@ -5,8 +5,6 @@ does not. A read of the config blob therefore indicates a pull. Each platform of
 because a region that runs nothing on arm64 does not pull the arm64 image.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple

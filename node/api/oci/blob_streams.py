@@ -1,7 +1,5 @@
 """Response bodies that stream a whole blob, one range of it, or several ranges (RFC 9110, section 14.6)."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from array import array

@@ -5,8 +5,6 @@ its replication status, and requests for upload sessions that this node owns. It
 node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Mapping

@@ -1,7 +1,5 @@
 """The peer API route that sends several small blobs in one response (see `replication.fetch.batches`)."""
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The peer API route that sends the chunk list of a blob (see `replication.fetch.delta`)."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import chain, pairwise
 

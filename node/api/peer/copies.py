@@ -1,7 +1,5 @@
 """The peer API routes that make copies at this member. Each response is one JSON line for each report."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The peer API's JSON routes, which are built from the declarations of the calls (see `node.cluster.calls`)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

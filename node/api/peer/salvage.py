@@ -4,8 +4,6 @@ That listener is the only one that every member is known to reach. It has authen
 can already read the events through the log.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from starlette.types import ASGIApp, Receive, Scope, Send

@@ -1,7 +1,5 @@
 """The peer API route that sends ranges of an in-progress upload to the member that follows it."""
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The durability gate, which delays a manifest push until enough stores have its blobs, within limits."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A gateway's implementation of `replication.copies.targets.Members`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from contextlib import aclosing, closing, suppress
 from functools import partial

@@ -4,8 +4,6 @@ Blobs are fetched through the node's replicator. If they cannot be stored locall
 a peer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ A slow attempt is hedged and not abandoned, because this node may have the only 
 verified bytes, so a response can continue from another node at any offset.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Fan-out of download progress. All clients of a gateway that read the same range share one replicator call."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing

@@ -3,8 +3,6 @@
 Nothing is recorded. A blob that no store can deliver is uploaded again, which adds a location.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Coroutine, Iterable
 from contextlib import suppress

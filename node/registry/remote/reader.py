@@ -5,8 +5,6 @@ request, and the client notices nothing as long as the same download continues. 
 downloads, because one of them may have been corrupt.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack, aclosing
 

@@ -5,8 +5,6 @@ back its last byte until then, so a response with wrong bytes never completes. A
 lazy pull, verifies it itself. Such a range comes from the upstream wherever the download has not reached it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import closing, nullcontext, suppress

@@ -1,7 +1,5 @@
 """The operation that shows the blobs that have only one copy, and the images that cannot be pulled."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ New blobs are found through an index, within a fraction of a second. Older blobs
 rules change, and otherwise rarely. Nothing is saved, because a new leader starts with a scan.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

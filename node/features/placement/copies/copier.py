@@ -1,7 +1,5 @@
 """Makes the copies that `plan_copies` asks for, and records them in the log."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cache, partial

@@ -5,8 +5,6 @@ process saves them in the runtime directory, from which they are removed when th
 changes since then, so an old file costs time but never gives an old result.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress

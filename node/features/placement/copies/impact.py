@@ -1,7 +1,5 @@
 """The images that a change would give more background copies."""
 
-from __future__ import annotations
-
 from consensus.model.policy import POLICY_KINDS
 from consensus.state.read.view import ReadTxn
 from node.cluster.members import members

@@ -4,8 +4,6 @@ The copies in an abandoned store no longer count, so the copier makes new ones. 
 new leader continues to count the hour.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The controller with which each member publishes its store."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from node.cluster.members import MEMBER_STORES, publish_store

@@ -1,7 +1,5 @@
 """Scans of the blobs by their locations. Each query is bounded, but too slow for an event loop."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import cache, partial

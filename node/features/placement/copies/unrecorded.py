@@ -4,8 +4,6 @@ A blob that a member fetches for a replication rule or a pull is only advertised
 that residency rules deny to its region will be deleted, so it is not a second copy.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from functools import cache, partial

@@ -190,7 +190,7 @@ class BlobAccess:
                 return await check_and_presign()
         elif not self._store.has_failed():
             with suppress(BlobNotFound, StoreFailed, TimeoutError):
-                async with timeout_in_steps(failover.LATE_SECONDS):
+                async with timeout_in_steps(failover.HEDGE_SECONDS):
                     return await check_and_presign()
         return ""
 
@@ -342,7 +342,7 @@ class BlobAccess:
 
 
 async def _hedge_delay() -> None:
-    await wait_in_steps(asyncio.get_running_loop().create_future(), failover.LATE_SECONDS)
+    await wait_in_steps(asyncio.get_running_loop().create_future(), failover.HEDGE_SECONDS)
 
 
 def _close(reader: BlobReader) -> None:

@@ -34,7 +34,7 @@ from node.metadata.consistency import CatchUpStatus
 from node.metadata.jobs import run_with_restarts
 from node.metadata.watch import FALLBACK_SECONDS, MEMBERSHIP, StateWatch
 from node.replicator.backlog_estimate import BacklogEstimator
-from node.replicator.enqueue import PREFETCH_PRIORITY, Prefetcher
+from node.replicator.prefetch import PREFETCH_PRIORITY, Prefetcher
 from node.storage.base import NodeStore
 from node.telemetry import metrics
 from replication.fetch.ratelimit import BandwidthLimiter

@@ -31,12 +31,12 @@ from node.metadata.jobs import run_with_restarts
 from node.metadata.rpc import MetadataClient
 from node.metadata.watch import StateWatch
 from node.replicator.delta import create_delta_context
-from node.replicator.enqueue import Prefetcher
 from node.replicator.eviction import CacheEvictor
 from node.replicator.gossip import run_gossip
 from node.replicator.incoming import IncomingRecorder
 from node.replicator.locations import BlobLocations, check_residency, may_be_needed
 from node.replicator.policy import PolicyController
+from node.replicator.prefetch import Prefetcher
 from node.replicator.repair import Repairer
 from node.replicator.rpc import BlobRead, ReplicatorService
 from node.runtime import event_loop, malloc

@@ -35,17 +35,13 @@ from replication.peers.directory import PeerBlobNotFound, PeerBusy, PeerError, P
 from replication.stores import BlobReader, StoreFull
 from replication.timing import STALL_SECONDS, TICK_SECONDS
 
-AcquireBandwidth = Callable[[StoreId, int], Awaitable[None]]
+AcquireBandwidth = Callable[[StoreId, int], Awaitable[object]]
 MAX_PASSTHROUGHS = 32  # Per project and process. Each holds up to three parts in memory.
 MAX_SMALL_PASSTHROUGHS = 64  # In addition, for blobs that are too small to have parts.
 MAX_WAITING = 6144  # Pulls that wait for one of those streams to end. One project can have two thirds of them.
 MAX_ROUNDS = 4  # Passes over the sources. One without progress is the last, unless a source is busy.
 
 log = logging.getLogger(__name__)
-
-
-async def _unlimited(_store: StoreId, _count: int) -> None:
-    pass
 
 
 class Passthrough(BlobReader):
@@ -182,9 +178,7 @@ class PassthroughManager:
     `observe` is called for each finished stream. `acquire` waits until the bandwidth limits allow bytes from a store.
     """
 
-    def __init__(
-        self, source: BlobSource, *, observe: TransferObserver, acquire: AcquireBandwidth = _unlimited
-    ) -> None:
+    def __init__(self, source: BlobSource, *, observe: TransferObserver, acquire: AcquireBandwidth) -> None:
         self.source = source
         self.acquire = acquire
         self.deliveries = Deliveries()

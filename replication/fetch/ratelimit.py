@@ -51,6 +51,9 @@ class _Passthrough:
     priority = Priority.ON_DEMAND
 
 
+PASSTHROUGH_CONSUMER = _Passthrough()  # A pull that has no transfer.
+
+
 @dataclass(eq=False, slots=True)
 class _Waiter:
     consumer: BandwidthConsumer
@@ -176,8 +179,8 @@ class BandwidthLimiter:
 
     async def acquire_for_passthrough(self, store: StoreId, count: int) -> bool:
         """Wait until `count` bytes may be passed through to a client, and return whether any limit applies."""
-        await self.acquire(_Passthrough(), store, count)
-        return self._slice_bytes(_Passthrough(), store) != UNLIMITED
+        await self.acquire(PASSTHROUGH_CONSUMER, store, count)
+        return self._slice_bytes(PASSTHROUGH_CONSUMER, store) != UNLIMITED
 
     @asynccontextmanager
     async def reserve(

@@ -1,6 +1,7 @@
 """The sources of a blob, the request to fetch it, and the errors that a transfer can raise."""
 
 import logging
+import math
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field, replace
@@ -23,6 +24,7 @@ MAX_MESSAGE_PARTS_BYTES = 256 * 1024
 log = logging.getLogger(__name__)
 
 
+@dataclass(slots=True)
 class AdvertisedSources:
     """Extra sources for one transfer, learnt from inventory gossip. The caller passes the time.
 
@@ -30,18 +32,12 @@ class AdvertisedSources:
     for a new one. `report_missing` must be called for a store that turns out not to have the blob.
     """
 
-    def __init__(
-        self,
-        lookup: Callable[[], Iterable[StoreId]] = tuple,
-        wait_seconds: float = 0.0,
-        report_missing: Callable[[StoreId, Digest], None] = lambda store, digest: None,
-    ) -> None:
-        self.report_missing = report_missing
-        self._lookup = lookup
-        self._wait_seconds = wait_seconds
-        self._next_lookup_at = float("-inf")
-        self._lookups = 0
-        self._exhausted_since: float | None = None
+    lookup: Callable[[], Iterable[StoreId]]
+    wait_seconds: float
+    report_missing: Callable[[StoreId, Digest], None]
+    _next_lookup_at: float = -math.inf
+    _lookups: int = 0
+    _gives_up_at: float = math.inf
 
     def poll(self, now: float, *, exhausted: bool) -> Iterable[StoreId]:
         """Return the currently known sources, or none if the last lookup was recent and they are not `exhausted`."""
@@ -49,16 +45,12 @@ class AdvertisedSources:
             return ()
         self._lookups += 1
         self._next_lookup_at = now + backoff_seconds(self._lookups, RECHECK_SECONDS, MAX_LOOKUP_SECONDS)
-        return self._lookup()
+        return self.lookup()
 
     def has_timed_out(self, now: float, *, exhausted: bool) -> bool:
         """Return whether all sources have been `exhausted` for at least `wait_seconds`."""
-        if not exhausted:
-            self._exhausted_since = None
-            return False
-        if self._exhausted_since is None:
-            self._exhausted_since = now
-        return now - self._exhausted_since >= self._wait_seconds
+        self._gives_up_at = min(self._gives_up_at, now + self.wait_seconds) if exhausted else math.inf
+        return now >= self._gives_up_at
 
 
 class Deliveries:

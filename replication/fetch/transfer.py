@@ -115,7 +115,7 @@ class Transfer(TransferProgress):
         self.stripe_bytes = 0
         self.was_requested = False  # A reader subscribed at some point, although it may have left.
         self.suspended = False  # The transfer was stopped without failing, and may be resumed.
-        self._advertised = advertised or AdvertisedSources()
+        self._advertised = advertised or AdvertisedSources(tuple, 0.0, lambda *_: None)
         self._deliveries = deliveries or Deliveries()
         self._source = source
         self._is_wanted = is_wanted

@@ -108,8 +108,8 @@ class Process:
 
     async def request(self, member: str, request: PeerRequest) -> PeerResponse:
         """Send the one call that members make to each other, and record whether it was answered."""
-        assert request.body
-        body = msgspec.json.decode(await anext(request.body), type=CommitRequest)
+        assert isinstance(request.body, bytes)
+        body = msgspec.json.decode(request.body, type=CommitRequest)
         events = self._world.events
         started_at = events.now
         self._world.counts["peer_calls"] += 1

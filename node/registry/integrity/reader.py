@@ -42,7 +42,7 @@ class CopyCheck:
         """Wait until the bytes before `stop` are sendable or the check has ended. Return False if it stalls first."""
         with suppress(TimeoutError):
             while self.sendable_bytes < stop and not self._has_ended:
-                async with timeout_in_steps(failover.LATE_SECONDS):
+                async with timeout_in_steps(failover.HEDGE_SECONDS):
                     await self._changed.wait()
             return True
         return False

@@ -17,6 +17,7 @@ from replication.fetch.sources import ReplicatorUnavailable, TransferAborted, Tr
 from replication.stores import BlobReader, StoreFailed, StoreFull, StoreUnavailable
 from replication.timing import BUSY_SECONDS
 
+HEDGE_SECONDS = 3.0  # How long a pull waits for this node's store before it also asks another node.
 # The errors of this node that do not affect other nodes. A residency rule's BlobDenied must never be among them.
 LOCAL_FAILURES = (StoreFailed, StoreFull, ReplicatorUnavailable, TransferAborted)
 _PEER_FAILURES = (TransferError, StoreFull, StoreUnavailable)

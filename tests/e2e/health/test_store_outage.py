@@ -20,7 +20,7 @@ from chaos.disk.control import LossyMount, fuse_unavailable_reason
 from chaos.disk.faults import OPERATIONS, Fault
 from chaos.harness.node import NodeProcess
 from consensus.system import entropy
-from replication.timing import LATE_SECONDS
+from node.registry.remote.failover import HEDGE_SECONDS
 from tests.support.content import MIB
 from tests.support.nodes import blobs_at, replication_status, wait_until_ready
 from tests.support.partial_failures import Image, MonitoredCluster, RequestFailed, monitored_cluster
@@ -70,7 +70,7 @@ def check_outage(
             with pytest.raises(RequestFailed, match=r"503 .*the blob store of member eu in region eu is failing"):
                 regions.push("eu", "team/refused")
 
-            assert fastest_pull_seconds(regions, "eu", images[0]) < LATE_SECONDS
+            assert fastest_pull_seconds(regions, "eu", images[0]) < HEDGE_SECONDS
             regions.pull("eu", regions.push("ap", "team/during"))
             regions.pull("ap", images[0])
             eventually(lambda: pulls.succeeded + len(pulls.errors) >= before + 2 * len(images))
@@ -214,4 +214,4 @@ def test_replicator_stops_in_the_middle_of_a_response(tmp_path: Path) -> None:
             assert digest not in blobs_at(regions["eu"])
             with stopped(regions["eu"].child_pid("replicator")):
                 assert first + b"".join(chunks) == content
-                assert fastest_pull_seconds(regions, "eu", regions.push("us", "team/other")) < LATE_SECONDS
+                assert fastest_pull_seconds(regions, "eu", regions.push("us", "team/other")) < HEDGE_SECONDS

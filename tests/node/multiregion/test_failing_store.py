@@ -38,7 +38,7 @@ SMALL = noise(1000, "small")  # The fast path serves this one.
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(failover, "LATE_SECONDS", 0.05)
+    monkeypatch.setattr(failover, "HEDGE_SECONDS", 0.05)
     monkeypatch.setattr(blob_access, "LOOKUP_SECONDS", 0.05)
     monkeypatch.setattr(blob_access, "POLL_SECONDS", 0.05)
 
@@ -176,7 +176,7 @@ async def test_more_pulls_than_streams_all_succeed(cluster: InProcessCluster, mo
 async def test_residency_rule_stops_a_failover(cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The rule arrives after the request was authorized, and the source has not applied it yet."""
     policy = ReplicationPolicy(residency=(ResidencyRule(repositories=("team/*",), denied_regions=("us",)),))
-    monkeypatch.setattr(failover, "LATE_SECONDS", 600)
+    monkeypatch.setattr(failover, "HEDGE_SECONDS", 600)
     async with two_regions(cluster) as (eu, us):
         digest = await store_on_both(eu, us, LAYER)
 

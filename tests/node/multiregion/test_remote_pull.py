@@ -262,7 +262,7 @@ async def test_valid_range_of_corrupt_blob_is_served(cluster: InProcessCluster) 
         await us.wait_for_downloads()
         answer = await us.client.get(blob_url(digest), headers={"range": "bytes=100-199"})
         assert answer.status_code == 503
-        us.fetcher._blocklist._blocked_until.clear()
+        us.fetcher._blocklist._blocked.clear()
         answer = await us.client.get(blob_url(digest), headers={"range": "bytes=1048576-1048577"})
         assert answer.status_code == 503
 
@@ -495,7 +495,7 @@ async def test_passthrough_never_serves_corrupt_data(cluster: InProcessCluster, 
         assert len(received) <= at
         await eu.push(content)
         await us.record_blob(content, ap.store, eu.store_id)
-        us.services.remote_blobs._passthroughs._blocklist._blocked_until.clear()
+        us.services.remote_blobs._passthroughs._blocklist._blocked.clear()
         us.prefer_sources(ap.store, eu.store_id)
         assert (await us.client.get(blob_url(digest))).content == content
         assert us.download_count() == 0

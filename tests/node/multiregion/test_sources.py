@@ -168,7 +168,7 @@ async def assert_pulls_succeed(cluster: InProcessCluster, fault: Fault, at: int,
         assert ap.offsets
         assert await us.wait_for_blob(digest)
         if fault in CORRUPTION_FAULTS:
-            await until(lambda: us.fetcher._blocklist._blocked_until)
+            await until(lambda: us.fetcher._blocklist._blocked)
 
 
 @on_uvloop

@@ -106,7 +106,7 @@ async def test_one_project_cannot_take_all_checks(gateways: Gateways, monkeypatc
 
 
 async def test_stalled_check_releases_the_pull(gateways: Gateways, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(failover, "LATE_SECONDS", 0.001)
+    monkeypatch.setattr(failover, "HEDGE_SECONDS", 0.001)
     digest = add_blob(gateways.store, CONTENT)
     check = await gateways.pull(0, digest, is_whole=True)
     assert check
@@ -141,7 +141,7 @@ async def test_a_late_event_loop_does_not_release_the_pull() -> None:
     reaching = asyncio.create_task(check.reach(100))
     await asyncio.sleep(0)
 
-    block_loop(10 * failover.LATE_SECONDS)
+    block_loop(10 * failover.HEDGE_SECONDS)
     await asyncio.sleep(0.01)
     check.advance(100)
 

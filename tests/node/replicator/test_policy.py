@@ -13,7 +13,6 @@ from unittest.mock import AsyncMock
 
 import apsw
 import pytest
-from node.replicator.enqueue import Prefetcher
 
 from consensus.model.manifest import OCI_INDEX, OCI_MANIFEST
 from consensus.model.members import Member, Membership, Role
@@ -29,6 +28,7 @@ from node.metadata.progress import LeaderStatus, Progress
 from node.metadata.watch import StateWatch
 from node.replicator import policy as policy_controller
 from node.replicator.policy import PolicyController
+from node.replicator.prefetch import Prefetcher
 from node.storage.filesystem import FilesystemStore
 from replication.fetch.ratelimit import UNLIMITED, BandwidthLimiter
 from replication.fetch.sources import Priority

@@ -9,13 +9,13 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from node.replicator.enqueue import PREFETCH_PRIORITY, Prefetcher
 
 from consensus.model.names import Digest, StoreId
 from consensus.model.policy import ReplicationPolicy
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.replicator import prefetch
+from node.replicator.prefetch import PREFETCH_PRIORITY, Prefetcher
 from node.storage.filesystem import FilesystemStore
 from replication.placement.backlog import PlannedFetch
 from tests.support.consensus.manifests import apply_image

@@ -236,10 +236,9 @@ class LockedDownload:
         all_parts_match = matching_parts * PART_DIGEST_BYTES == len(upload_state.parts or b"")
         is_prefix = all_parts_match and upload_state.offset <= pieces.size_bytes
         reached = upload_state.offset if is_prefix else min(part_start(matching_parts), pieces.size_bytes)
-        if reached < pieces.size_bytes:
-            start = pieces.start(pieces.index_at(reached))
-            verified_end = self._verify_prefix(start, reached)
-            reached = reached if verified_end == self._part_digests.start(reached) else verified_end
+        verified_end = self._verify_prefix(pieces.start(pieces.index_at(max(0, reached - 1))), reached)
+        if verified_end != self._part_digests.start(reached):
+            reached = verified_end
         self._restore([min(max(reached, pieces.start(piece)), pieces.stop(piece)) for piece in range(pieces.count)])
 
         if reached == upload_state.offset:

@@ -29,6 +29,7 @@ from replication.stores import BlobDenied, BlobNotFound, StoreError, StoreFailed
 
 DOWNLOADS_DIRECTORY = "downloads"
 FOLLOWED_UPLOADS_DIRECTORY = "upload-mirrors"
+CHECK_BYTES = 1024 * 1024  # A download checks this often that its blob is still allowed here.
 MAX_WHOLE_BLOBS = 6  # That a process stores at a time. This leaves threads for the transfers that have readers.
 
 _DOWNLOAD_ID = re.compile(r"([0-9a-f]{64,128}\.)?[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
@@ -60,6 +61,8 @@ class FilesystemDownload:
         begin = self.spans.received_end(span)
         stop = begin + len(chunk)
         piece = self.pieces.index_at(begin)
+        if begin // CHECK_BYTES != stop // CHECK_BYTES:
+            self._check_allowed()
         if begin > self.pieces.received_end(piece):
             await self._run(partial(self._locked.write_at, begin, chunk))
             self.spans.add(span, len(chunk))
@@ -72,8 +75,6 @@ class FilesystemDownload:
         self.pieces.set_progress(piece, reached, verified)
         if not is_valid:
             self.drop_unverified(piece)
-        elif verified > begin:  # Readers are about to get another part.
-            self._check_allowed()
         return is_valid
 
     def drop_unverified(self, piece: int) -> None:

@@ -20,7 +20,9 @@ from consensus.state.commands.intents import PendingBlob, RecordFirstBlob
 from consensus.state.read.cluster import get_membership
 from consensus.state.read.intents import usable_intent
 from consensus.state.read.view import ReadTxn
+from consensus.system import clock
 from consensus.system.backoff import Backoff
+from consensus.system.timeouts import wait_for_event
 from consensus.version import FIRST_BLOB_VERSION
 from node.errors import StateUnconfirmed
 from node.metadata.background_reads import LocalReader
@@ -106,6 +108,7 @@ class IntentWriter:
         self._require_space = require_space
         self._openings: dict[RepositoryName, asyncio.Task[CommandResult]] = {}
         self._batches: dict[str, list[PendingRecord]] = {}  # By intent, until they are proposed.
+        self._last_added_at: dict[str, float] = {}  # By the intents of those batches.
         self._tasks: set[asyncio.Task[Any]] = set()
         self._closing = asyncio.Event()
         self._pending_by_share = Counter[str]()
@@ -150,11 +153,11 @@ class IntentWriter:
         self._pending_by_repository[pending.repository] += 1
         if pending.source:  # A mount does not wait, because it fails if its source is renamed or deleted first.
             self._start(self._commit(pending.intent, [record]), Context())
-        elif pending.intent in self._batches:
-            self._batches[pending.intent].append(record)
         else:
-            self._batches[pending.intent] = [record]
-            self._start(self._commit_batch(pending.intent), Context())
+            if pending.intent not in self._batches:
+                self._start(self._commit_batch(pending.intent), Context())
+            self._batches.setdefault(pending.intent, []).append(record)
+            self._last_added_at[pending.intent] = clock.monotonic()
         EARLY_BLOBS.inc()
 
     async def record(
@@ -271,15 +274,12 @@ class IntentWriter:
             opening.exception()  # Its client may have left.
 
     async def _commit_batch(self, intent: str) -> None:
-        """Commit those records of the next BATCH_SECONDS that no manifest has carried to the log by then."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(BATCH_SECONDS):
-                await self._closing.wait()
+        """Commit those records of the next BATCH_SECONDS that no manifest carries to the log within that time."""
+        await wait_for_event(self._closing, BATCH_SECONDS)
         batch = self._batches.pop(intent)  # The records of a later push get their own time.
+        await wait_for_event(self._closing, self._last_added_at.pop(intent) + BATCH_SECONDS - clock.monotonic())
         if self._is_busy():
-            with suppress(TimeoutError):
-                async with asyncio.timeout(BUSY_BATCH_SECONDS):
-                    await self._closing.wait()
+            await wait_for_event(self._closing, BUSY_BATCH_SECONDS)
             await until_shared_tick()
         await self._commit(intent, batch)
 

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import os
+import time
+from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import httpx
@@ -29,7 +32,8 @@ UNCOUNTED = 30  # The pushes that make the state larger between two counts.
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
     def prepare(cluster: ProcessCluster) -> None:
         cluster.default_copies = 2
-        record_work(cluster["eu"])
+        for member in MEMBERS:
+            record_work(cluster[member])
 
     settings = dict.fromkeys(MEMBERS, access.RBAC)
     directory = tmp_path_factory.mktemp("work")
@@ -47,23 +51,31 @@ def client(cluster: ProcessCluster) -> Iterator[httpx.Client]:
 
 
 def push(client: httpx.Client, tag: str) -> list[str]:
-    """Push an image with the requests of docker, and return the digests of its blobs."""
-    blobs = [os.urandom(1000) for _ in range(BLOBS)]
-    for blob in blobs:
+    """Push an image with the requests of docker, which uploads layers together. Return the digests of its blobs."""
+
+    def upload(blob: bytes) -> None:
         assert oci.send(client, oci.get_blob(REPOSITORY, digest_of(blob)).as_head()).status_code == 404
         started = oci.send(client, oci.start_upload(REPOSITORY))
         patched = oci.send(client, oci.patch_upload(started.headers["location"], blob))
         assert oci.send(client, oci.finish_upload(patched.headers["location"], digest_of(blob))).status_code == 201
 
-    config, *layers = blobs
+    config, layers = os.urandom(1000), [os.urandom(200_000) for _ in range(BLOBS - 1)]
+    with ThreadPoolExecutor(BLOBS) as uploads:
+        list(uploads.map(upload, (config, *layers)))
     manifest = build_manifest(descriptor_of(config, CONFIG), [descriptor_of(layer, LAYER) for layer in layers])
     assert oci.send(client, oci.put_manifest(REPOSITORY, tag, manifest)).status_code == 201
-    return [digest_of(blob) for blob in blobs]
+    return [digest_of(blob) for blob in (config, *layers)]
 
 
-def push_with_copies(cluster: ProcessCluster, client: httpx.Client, count: int) -> dict[str, list[str]]:
+def push_with_copies(
+    cluster: ProcessCluster, client: httpx.Client, count: int, interval_seconds: float = 0
+) -> dict[str, list[str]]:
     """Push images, wait until their second copies are recorded, and return their blobs by tag."""
-    images = {f"v{number}": push(client, f"v{number}") for number in range(count)}
+    images = {}
+    started_at = time.monotonic()
+    for number in range(count):
+        time.sleep(max(0, started_at + number * interval_seconds - time.monotonic()))  # The rate of the load.
+        images[f"v{number}"] = push(client, f"v{number}")
     digests = [Digest.parse(text) for blobs in images.values() for text in blobs]
     with closing(StateReader(cluster["eu"].data_dir / "state")) as state:
         eventually(lambda: state.read_blocking(lambda txn: all(len(txn.blob_locations(blob)) == 2 for blob in digests)))
@@ -74,21 +86,40 @@ def assert_within_budget_of_pushes(work: Work) -> None:
     gateway_sql = work.of("gateway", "sql")
     gateway_fsyncs = [path for path in work.of("gateway", "fsync").elements() if "probe" not in path]
     log_fsyncs = [path for path in work.of("metadata", "fsync").elements() if path.endswith(".log")]
-    assert COUNTED <= work.entries <= 7 * COUNTED
-    assert COUNTED < gateway_sql.total() <= 350 * COUNTED, gateway_sql.most_common(10)
-    assert COUNTED < work.of("metadata", "sql").total() <= 200 * COUNTED
+    assert COUNTED <= work.entries <= 1.3 * COUNTED
+    assert COUNTED < gateway_sql.total() <= 250 * COUNTED, gateway_sql.most_common(10)
+    assert COUNTED < work.of("metadata", "sql").total() <= 100 * COUNTED
     assert len(gateway_fsyncs) <= 4 * BLOBS * COUNTED + 1  # Of each blob, its record and their directories.
-    assert COUNTED <= len(log_fsyncs) <= 7 * COUNTED
+    assert COUNTED <= len(log_fsyncs) <= 3 * COUNTED
+
+
+def assert_within_budget_of_copies(*members: Work) -> None:
+    """The senders and the receivers together."""
+    calls = [call for work in members for call in work.calls]
+    for_copies = ("sent-batches", "keep", "blobs/sha256", "blob-batches", "uploads", "upload-mirrors", "fetches")
+    requests = Counter(call.detail for call in calls if call.kind == "request" and call.detail.startswith(for_copies))
+    assert COUNTED <= requests["sent-batches"] <= requests.total() <= 3 * COUNTED, requests
+
+    # A gateway refreshes its round trips every 10 s, and waits for changes on behalf of the members' gossip.
+    ipc = Counter(call.detail for call in calls if (call.process, call.kind) == ("gateway", "ipc"))
+    assert set(ipc) <= {"Propose", "NextProgress", "Sync", "Report", "UntilInventoryChanged"}
+    assert ipc["Report"] < COUNTED / 2
+
+    receivers = Counter((call.process, call.kind) for work in members[1:] for call in work.calls)
+    assert 2 * BLOBS * COUNTED <= receivers["gateway", "fsync"] <= 2 * BLOBS * COUNTED + 10
+    assert receivers["gateway", "job"] <= 3 * BLOBS * COUNTED
+    assert receivers["replicator", "fsync"] == 0
 
 
 def test_work_of_a_push_stays_within_its_budget_as_the_state_grows(
     cluster: ProcessCluster, client: httpx.Client
 ) -> None:
-    for earlier_pushes in (1, UNCOUNTED):
+    for earlier_pushes, interval_seconds in ((1, 0), (UNCOUNTED, 1)):
         push_with_copies(cluster, client, earlier_pushes)
-        with counting(cluster["eu"]) as work:
-            push_with_copies(cluster, client, COUNTED)
+        with counting(cluster["eu"]) as work, counting(cluster["us"]) as us, counting(cluster["ap"]) as ap:
+            push_with_copies(cluster, client, COUNTED, interval_seconds)
         assert_within_budget_of_pushes(work)
+        assert_within_budget_of_copies(work, us, ap)
 
 
 def test_pull_writes_nothing_and_takes_few_statements(cluster: ProcessCluster, client: httpx.Client) -> None:

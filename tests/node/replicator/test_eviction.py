@@ -47,7 +47,7 @@ class ConfirmingPeer:
     async def request(self, member: str, request: PeerRequest) -> PeerResponse:
         assert request.body
         self.request_count += 1
-        query = msgspec.json.decode(b"".join([chunk async for chunk in request.body]), type=DigestsRequest)
+        query = msgspec.json.decode(request.body, type=DigestsRequest)
         presence = BlobPresence(
             member=member,
             region="eu",

@@ -131,7 +131,10 @@ async def test_passthrough_is_used_for_full_store_but_not_denied_blob(
     gate.open.set()
     request = gate.add(noise(3 * PIECE))
     async with replicator(store, socket, gate=gate, check_allowed=check_allowed) as (_, downloads):
-        client, passthrough = ReplicatorClient(socket), PassthroughManager(gate, observe=records.append)
+        client, passthrough = (
+            ReplicatorClient(socket),
+            PassthroughManager(gate, observe=records.append, acquire=AsyncMock()),
+        )
         remote_blobs = RemoteBlobs(
             client,
             passthrough,

@@ -40,7 +40,7 @@ class Members:
             raise PeerError("connection refused")
         assert request.body
         call = next(call for call in KEY_CALLS if call.path == request.target)
-        body = msgspec.json.decode(b"".join([chunk async for chunk in request.body]), type=call.request_type)
+        body = msgspec.json.decode(request.body, type=call.request_type)
         reply = await call.handler(self._files(member), body)  # type: ignore[arg-type]
         self.recorded_during_calls.append(self.recorded())
         return PeerResponse(200, [], msgspec.json.encode(reply))

@@ -131,7 +131,7 @@ class SharedLogCluster:
             raise PeerUnreachable(f"{member}: connection refused")
         while target.frozen:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
-        body = msgspec.json.decode(await anext(request.body), type=CommitRequest)
+        body = msgspec.json.decode(request.body, type=CommitRequest)
         reply = await commit_pending.handler(target.registry.intents.holder, body)
         return PeerResponse(200, (), msgspec.json.encode(reply))
 

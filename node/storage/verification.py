@@ -5,6 +5,7 @@ The scrub, pulls and the removal of a member share this code. Quarantine deletes
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import hashlib
 import logging
@@ -25,12 +26,13 @@ from node.runtime import threads
 from node.storage.base import NodeStore, disk_errors
 from node.storage.filesystem import FilesystemStore
 from node.telemetry import metrics
-from replication.stores import BlobNotFound, BlobReader
+from replication.stores import BlobNotFound, BlobReader, StoreFailed
 
 if TYPE_CHECKING:
     from node.storage.bucket.store import BucketStore
 
 CHUNK_BYTES = 1024 * 1024
+BLOCK_BYTES = 256 * 1024
 CORRUPTION_ERRNOS = {errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO)}  # Only Linux has EUCLEAN.
 
 log = logging.getLogger(__name__)
@@ -105,10 +107,28 @@ class BlobHasher:
 
     async def hash_next_chunk(self) -> None:
         """Read and hash up to CHUNK_BYTES. Raises StoreFailed."""
-        chunk = await self._reader.read(self.offset, CHUNK_BYTES)
         update = self._part_hasher.update if self._parts else self._hasher.update
+        length = min(CHUNK_BYTES, self._reader.size_bytes - self.offset)
+        if cached := await self._reader.find_cached(self.offset, length):
+            descriptor, length = cached
+            job = partial(self._hash_cached, os.dup(descriptor), length, update)
+            await asyncio.shield(threads.run(self._blobs.hashers, job))
+            return
+
+        chunk = await self._reader.read(self.offset, CHUNK_BYTES)
         await threads.run(self._blobs.hashers, partial(update, chunk))
         self.offset += len(chunk)
+
+    def _hash_cached(self, descriptor: int, length: int, update: Callable[[bytes], object]) -> None:
+        """Read in blocks that stay in the processor's cache, which the event loop would have to copy otherwise."""
+        stop = self.offset + length
+        with disk_errors("reading a blob"), open(descriptor, "rb", buffering=0):
+            while self.offset < stop:
+                block = os.pread(descriptor, min(BLOCK_BYTES, stop - self.offset), self.offset)
+                if not block:
+                    raise StoreFailed("a blob's file was truncated after it was opened")
+                update(block)
+                self.offset += len(block)
 
     def mismatch(self) -> str:
         """Return how the hashed content differs from the digest or the part digests, or "" if it matches."""

@@ -31,8 +31,8 @@ from replication.timing import BUSY_SECONDS, LATE_SECONDS, RECHECK_SECONDS, SCAN
 MAX_TASKS = 1024  # Per gateway. Each copies one large upload, or the small ones that arrived together.
 MAX_REPOSITORY_UPLOADS = 256
 MAX_REMEMBERED_TARGETS = 8192  # Repositories.
-LINGER_SECONDS = 0.02  # Small blobs wait for their manifest, or until no other has joined them for this long.
-MAX_LINGERS = 6
+LINGER_SECONDS = 0.5  # Small blobs wait for their manifest for at most this long, and up to MIN_MULTIPART_BYTES.
+MARK_SECONDS = 0.01  # The pause between two reads of another gateway's mark in shared memory.
 MIN_LAG_BYTES = 2 * 1024 * 1024
 # The sockets can buffer about this much, so the client may already be waiting for the response. The pauses within any
 # such part of an upload are therefore limited.
@@ -182,13 +182,18 @@ class UploadCopier:
         for upload in own:
             if upload in upload.repository.lingering:
                 upload.repository.is_awaited.set()
+        marks = self._targets.marks
+        elsewhere = [digest for digest in digests if digest not in self._by_digest]
+        elsewhere = [digest for digest in elsewhere if marks.is_marked(f"copying {digest}")]
+        for digest in elsewhere:
+            marks.mark(f"awaited {digest}", TICK_SECONDS)
+
         with suppress(TimeoutError):
             async with asyncio.timeout(deadline - clock.monotonic()):
                 for upload in own:
                     await upload.ended.wait()
-                for digest in digests:
-                    while self._targets.marks.is_marked(f"copying {digest}"):  # noqa: ASYNC110  It is shared memory.
-                        await asyncio.sleep(LINGER_SECONDS / 2)
+                while any(marks.is_marked(f"copying {digest}") for digest in elsewhere):  # noqa: ASYNC110
+                    await asyncio.sleep(MARK_SECONDS)
 
     async def targets_for(self, repository: RepositoryName) -> list[str]:
         """Return the members that will probably get the copies of an upload. The result may be a minute old."""
@@ -220,11 +225,14 @@ class UploadCopier:
             self._by_digest[digest] = upload
 
     async def _send_together(self, repository: RepositoryUploads, wait: PushWait) -> None:
-        for _ in range(MAX_LINGERS):
-            count = len(repository.lingering)
-            if await wait_for_event(repository.is_awaited, LINGER_SECONDS) or len(repository.lingering) == count:
-                break
         uploads = repository.lingering
+        due_at = clock.monotonic() + LINGER_SECONDS
+        while not await wait_for_event(repository.is_awaited, MARK_SECONDS) and clock.monotonic() < due_at:
+            blobs = [upload.blob for upload in uploads if upload.blob]
+            is_awaited = any(self._targets.marks.is_marked(f"awaited {blob.digest}") for blob in blobs)
+            if is_awaited or sum(blob.size_bytes for blob in blobs) >= MIN_MULTIPART_BYTES:
+                break
+
         repository.lingering = []
         repository.is_awaited.clear()
         await self._copy(uploads, wait, partial(self._send, uploads))

@@ -5,6 +5,8 @@ nothing, and then applies a rule that needs a copy of each blob. The time runs f
 
 The case `pulls` copies large blobs to us instead, first alone, and then while a client in us pulls one layer after
 another from eu. There is no bandwidth limit.
+
+The case `pushes` pushes 60 images of 6 MB to eu, 20 at a time, each of which waits for its second copy in us.
 """
 
 from __future__ import annotations
@@ -53,6 +55,11 @@ LEAD_SECONDS = 3.0  # For the copies to reach their rate.
 ALONE_SECONDS = 4.0
 PULLING_SECONDS = 10.0
 MAX_ADDED_SECONDS = 0.2
+PUSHED_IMAGES = 60
+PUSHED_IMAGE_BYTES = 6 * MB
+PUSHED_LAYER_BYTES = (2 * MB, 500_000)  # Layers that are fetched, and layers that are sent.
+CONCURRENT_PUSHES = 20
+MAX_PUSH_FACTOR = 1.5  # Of the time that the link needs.
 PULL_COLUMNS = (
     "copies alone (Mbit/s)",
     "copies during pulls (Mbit/s)",
@@ -141,6 +148,36 @@ def measure_pulls(lab: Lab, client: RegionClientProcess) -> list[str]:
     return [*rates, *times, f"**{added_seconds * 1e3:+.0f}**", _verdict(added_seconds <= MAX_ADDED_SECONDS)]
 
 
+def measure_pushes(lab: Lab, layer_bytes: int) -> float:
+    """Return the seconds that the pushes take, with their second copies in us."""
+    project = f"pushes-{layer_bytes}"
+    _apply(lab, "DurabilityRule", project, {"repositories": [f"{project}/**"], "copies": 2})
+    _apply(lab, "ResidencyRule", project, {"repositories": [f"{project}/**"], "denied_regions": ["ap"]})
+    sizes = [1000] + [layer_bytes] * (PUSHED_IMAGE_BYTES // layer_bytes)
+    images = [
+        [SyntheticBlob.create(f"{project} {number} {index}", size_bytes) for index, size_bytes in enumerate(sizes)]
+        for number in range(PUSHED_IMAGES)
+    ]
+
+    def push_image(number: int) -> None:
+        repository = f"{project}/app-{number}"
+        descriptors = [
+            descriptor(blob.digest, size, PLAIN_LAYER) for blob, size in zip(images[number], sizes, strict=True)
+        ]
+        manifest = build_manifest(descriptor(images[number][0].digest, sizes[0], CONFIG), descriptors[1:])
+        with closing(load.connect(lab.nodes["eu"].address)) as connection:
+            for blob in images[number]:
+                load.upload(connection, repository, blob, streamed=False)
+            oci.call(connection, oci.put_manifest(repository, "v1", manifest))
+        if not all(_is_stored(lab, "us", blob.digest) for blob in images[number]):
+            raise LoadFailed(f"the push to {repository} has returned without its second copy")
+
+    started_at = clock.monotonic()
+    with ThreadPoolExecutor(CONCURRENT_PUSHES) as pool:
+        list(pool.map(push_image, range(PUSHED_IMAGES)))
+    return clock.monotonic() - started_at
+
+
 def _upload(lab: Lab, repository: str, blobs: list[SyntheticBlob]) -> None:
     def upload(blob: SyntheticBlob) -> None:
         with closing(load.connect(lab.nodes["eu"].address)) as connection:
@@ -170,7 +207,7 @@ def _apply(lab: Lab, kind: str, name: str, spec: dict[str, Any]) -> None:
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--images", type=int, default=99, help=f"number of images, each of {BLOBS_PER_IMAGE} blobs")
-    cases = [*CASES, "pulls"]
+    cases = [*CASES, "pushes", "pulls"]
     parser.add_argument("--cases", nargs="+", choices=cases, default=cases, help="the cases to measure")
 
 
@@ -179,6 +216,8 @@ def main(run: BenchmarkRun) -> None:
         asyncio.run(lab.move_leader("eu"))
         if cases := [case for case in run.options.cases if case in CASES]:
             _report_backlogs(run, lab, cases)
+        if "pushes" in run.options.cases:
+            _report_pushes(run, lab)
         if "pulls" in run.options.cases:
             _report_pulls(run, lab, clients["us"])
 
@@ -197,6 +236,21 @@ def _report_backlogs(run: BenchmarkRun, lab: Lab, cases: list[str]) -> None:
         f"Second copies go to us and to ap. The goal is {GOAL_SECONDS:g} s."
     )
     run.report("Small blobs", f"{setup}\n\n{table(COLUMNS, rows)}")
+
+
+def _report_pushes(run: BenchmarkRun, lab: Lab) -> None:
+    link_seconds = PUSHED_IMAGES * PUSHED_IMAGE_BYTES / LINK_BYTES_PER_SECOND
+    rows = []
+    for layer_bytes in PUSHED_LAYER_BYTES:
+        seconds = measure_pushes(lab, layer_bytes)
+        factor = seconds / link_seconds
+        rows.append(
+            [f"{layer_bytes / MB:g}", f"{seconds:.1f}", f"**{factor:.2f}**", _verdict(factor <= MAX_PUSH_FACTOR)]
+        )
+        print(*rows[-1], flush=True)
+
+    setup = f"The link needs {link_seconds:.1f} s for the second copies. The goal is {MAX_PUSH_FACTOR:g} times that."
+    run.report("Pushes", f"{setup}\n\n{table(('layers (MB)', 'seconds', 'of the link', 'goal met'), rows)}")
 
 
 def _report_pulls(run: BenchmarkRun, lab: Lab, client: RegionClientProcess) -> None:

@@ -117,6 +117,31 @@ async def test_pulls_of_small_layers_in_stripes(lab: Lab) -> None:
     await assert_ap_works_during(lab, [pull_in_turn(lab, "ap", layers[start::4]) for start in range(4)])
 
 
+@pytest.mark.parametrize("region", ["ap", "eu"])
+async def test_small_pushes_with_their_second_copies(lab: Lab, region: str) -> None:
+    """The copies fill the link from ap or to it, because us may not have them."""
+    repository = f"small-{region}/app"
+    rules = {"DurabilityRule": {"copies": 2}, "ResidencyRule": {"denied_regions": ["us"]}}
+    resources = [
+        {"kind": kind, "name": f"small-{region}", "spec": {"repositories": [repository], **spec}}
+        for kind, spec in rules.items()
+    ]
+    with lab["eu"].api_client() as api:
+        api.post("/apply", json={"resources": resources}).raise_for_status()
+
+    async def push_images(pusher: int) -> None:
+        for number in range(4):
+            config, *layers = blobs = [os.urandom(size) for size in (100, *[200_000] * 5)]
+            await asyncio.gather(*(send(lab, region, oci.post_blob(repository, blob)) for blob in blobs))
+            manifest = build_manifest(
+                descriptor_of(config, CONFIG), [descriptor_of(layer, PLAIN_LAYER) for layer in layers]
+            )
+            response = await send(lab, region, oci.put_manifest(repository, f"v{pusher}-{number}", manifest))
+            assert "warning" not in response.headers
+
+    await assert_ap_works_during(lab, [push_images(pusher) for pusher in range(5)])
+
+
 async def test_forwarded_uploads(lab: Lab) -> None:
     async def upload_through_ap(layer: bytes) -> None:
         started = await send(lab, "eu", oci.start_upload(REPOSITORY))

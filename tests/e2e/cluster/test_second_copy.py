@@ -6,10 +6,12 @@ import os
 
 import pytest
 
+from chaos.harness import oci
 from chaos.harness.images import digest_of
 from tests.support.cli import meridian
-from tests.support.nodes import blob_file, blobs_at, running_cluster, use_default_copies
-from tests.support.oci_client import push_layers, stream_blob
+from tests.support.nodes import blob_file, blobs_at, running_cluster, use_default_copies, wait_until_ready
+from tests.support.oci_client import push_blob, push_layers, send_with_retries, stream_blob
+from tests.support.second_copies import assert_two_copies
 from tests.support.waiting import eventually
 
 MEMBERS = ("eu-1", "eu-2", "eu-3")
@@ -41,6 +43,36 @@ def test_image_survives_the_loss_of_its_member_just_after_the_push(cluster):
     cluster["eu-1"].wipe()
     for name in MEMBERS[1:]:
         assert b"".join(stream_blob(cluster[name], digest_of(layer))) == layer
+
+
+def test_push_has_two_copies_however_its_layers_and_manifest_arrive(tmp_path):
+    with running_cluster(tmp_path, "eu", "us", "ap", gateways=2, relayed=(), prepare=use_default_copies) as cluster:
+        eu, us = cluster["eu"], cluster["us"]
+
+        def upload(node, repository="team/app"):
+            """Upload a layer that is sent and one that is followed. Each connection may reach either gateway."""
+            layers = [os.urandom(1000), os.urandom(5_000_000)]
+            for layer in layers:
+                with node.client() as client:
+                    push_blob(client, layer, repository)
+            return layers
+
+        for _ in range(4):
+            assert_two_copies(cluster, eu, upload(eu))
+        assert_two_copies(cluster, us, upload(eu))
+        assert_two_copies(cluster, eu, upload(eu) + upload(us))
+
+        mounted = upload(eu, "team/base")
+        with us.client() as client:
+            for layer in mounted:
+                send_with_retries(client, oci.mount_blob("team/app", digest_of(layer), "team/base"))
+        assert_two_copies(cluster, us, mounted)
+
+        interrupted = upload(eu)
+        eu.kill()
+        eu.start()
+        wait_until_ready(eu)
+        assert_two_copies(cluster, eu, interrupted)
 
 
 def test_removal_repairs_a_corrupt_and_a_missing_copy_from_the_leaving_member(cluster):

@@ -12,6 +12,7 @@ from typing import Any
 import httpx
 import pytest
 
+from chaos.harness import oci
 from chaos.harness.cluster import ProcessCluster, loopback_cluster
 from chaos.harness.images import digest_of
 from chaos.harness.node import KILL_ON_PARENT_EXIT, SHORT_LOG, NodeProcess, Settings
@@ -23,7 +24,8 @@ from node.features.operations.members.upgrade import INTERVAL_SECONDS
 from tests.support.management import document
 from tests.support.membership.checks import readiness
 from tests.support.nodes import TEST_SETTINGS, running_cluster, wait_until_ready
-from tests.support.oci_client import push_image, push_manifest, retry_on_503
+from tests.support.oci_client import push_blob, push_image, push_manifest, retry_on_503, send_with_retries
+from tests.support.second_copies import assert_two_copies
 from tests.support.upgrade.load import RegistryLoad, RetryingClient
 from tests.support.upgrade.next_build import (
     FILLER,
@@ -174,6 +176,19 @@ def assert_all_pullable(load: RegistryLoad, node: NodeProcess) -> None:
             client.pull(image)
 
 
+def assert_pushes_have_two_copies(cluster: ProcessCluster) -> None:
+    """Push to each member a small layer, and a large one in chunks, whose upload another member follows."""
+    for node in cluster.nodes.values():
+        small, large = os.urandom(1000), os.urandom(12_000_000)
+        with node.client() as client:
+            push_blob(client, small)
+            location = retry_on_503(lambda: client.post("/v2/team/app/blobs/uploads/")).headers["location"]
+            for chunk in (large[:6_000_000], large[6_000_000:]):
+                location = client.patch(location, content=chunk).headers["location"]
+            send_with_retries(client, oci.finish_upload(location, digest_of(large)))
+        assert_two_copies(cluster, node, [small, large])
+
+
 def stored_data(node: NodeProcess) -> dict[Path, str]:
     """Return the digests of a node's files, except for the lock and for the files that any SQLite reader creates."""
     paths = [path for path in node.data_dir.rglob("*") if path.is_file() and not path.name.endswith(("lock", "-shm"))]
@@ -229,7 +244,9 @@ def test_rolling_upgrade_from_the_previous_release(tmp_path: Path) -> None:
         with RegistryLoad([node.address for node in nodes]) as load:
             load.wait_for_progress()
             install(None, eu, load)
+            assert_pushes_have_two_copies(cluster)  # The new build sends to the old one.
             install(None, us, load)
+            assert_pushes_have_two_copies(cluster)  # The old build sends to the new one.
             for leader in ("eu", "ap"):  # Each release leads members of the other one.
                 post(eu, "/cluster/leader", {"member": leader}).raise_for_status()
                 load.wait_for_progress()
@@ -237,6 +254,7 @@ def test_rolling_upgrade_from_the_previous_release(tmp_path: Path) -> None:
             install(previous_build, us, load, PREVIOUS_RELEASE)
             install(None, us, load)
             install(None, ap, load)
+            assert_pushes_have_two_copies(cluster)
             wait_for_version(MAX_CLUSTER_VERSION, *nodes)
             load.wait_for_progress()
 

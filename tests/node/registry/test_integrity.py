@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from consensus.model.names import Digest
+from consensus.model.parts import PartHasher
 from consensus.system import clock
 from node.registry.integrity import verifier
 from node.registry.integrity.reader import CheckedReader, CopyCheck
@@ -19,7 +20,7 @@ from node.registry.remote import failover
 from node.schemas.scrub import ScrubReport, add_corrupt_blob, read_scrub_report, save_progress
 from node.storage import reader as file_reader
 from node.storage.filesystem import QUARANTINE_DIRECTORY
-from node.storage.verification import BlobHasher
+from node.storage.verification import CHUNK_BYTES, BlobHasher
 from tests.support.content import typed_digest
 from tests.support.gateway.node import in_process_node
 from tests.support.storage.file_stores import FileStores, add_blob, flip_bit
@@ -34,7 +35,10 @@ class Gateways:
     def __init__(self, files: FileStores, directory: Path) -> None:
         self.store = files.store()
         self.tables = [CopyTable(directory / "table", "salt") for _ in range(2)]
-        self.verifiers = [PullVerifier(self.store, table, directory / "scrub") for table in self.tables]
+        self.parts = b""
+        self.verifiers = [
+            PullVerifier(self.store, table, directory / "scrub", lambda _: self.parts) for table in self.tables
+        ]
         self.hashed = 0
         self.disk_works = asyncio.Event()
 
@@ -96,6 +100,25 @@ async def test_whole_pulls_in_both_gateways_fail_and_the_finding_counts_once(
         await check.reach(len(CONTENT))
         assert check.is_corrupt
     assert read_scrub_report(tmp_path / "scrub").corrupt_blobs == 1
+
+
+@pytest.mark.parametrize(
+    ("has_right_parts", "is_corrupt", "passes"), [(True, False, 1), (True, True, 2), (False, False, 2)]
+)
+async def test_part_digests_can_pass_a_copy_but_not_condemn_it(gateways, has_right_parts, is_corrupt, passes):
+    content = bytes(2 * CHUNK_BYTES)
+    digest = add_blob(gateways.store, content)
+    hasher = PartHasher()
+    hasher.update(content if has_right_parts else b"x" * len(content))
+    gateways.parts = hasher.digests(len(content))
+    if is_corrupt:
+        flip_bit(gateways.store.path(digest), 0)
+
+    check = await gateways.pull(0, digest, is_whole=True)
+    gateways.disk_works.set()
+    await check.reach(len(content))
+    assert (check.is_corrupt, gateways.hashed) == (is_corrupt, 2 * passes)
+    assert gateways.store.path(digest).exists() != is_corrupt
 
 
 async def test_one_project_cannot_take_all_checks(gateways: Gateways, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -153,7 +153,8 @@ async def test_an_incomplete_list_says_why(terminal: Terminal, monkeypatch: pyte
     await node.admin.post("/repository-renames/team/app", target="team/web")
     monkeypatch.setattr(consumers, "MAX_CONSUMERS", 2)
     silent = UnreachableMember("us-1", "us", "timeout")
-    monkeypatch.setattr(ClusterClient, "call_others", AsyncMock(return_value=[silent]))
+    monkeypatch.setattr(ClusterClient, "others", ["us-1"])
+    monkeypatch.setattr(ClusterClient, "call", AsyncMock(return_value=silent))
 
     result = await node.admin.get("/consumers", digest=digest)
     assert {consumer["principal"] for consumer in result["consumers"]} == {"user:alice", "anonymous"}

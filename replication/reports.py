@@ -16,11 +16,7 @@ RATE_SECONDS = 5.0
 
 
 class SourceReport(msgspec.Struct, frozen=True, kw_only=True):
-    """A store from which a blob is being fetched.
-
-    `member` is empty while the member that owns the store is unknown. `requests` is the number of range requests in
-    flight to the store.
-    """
+    """A store that sends a blob, its `member` ("" while that is unknown), and the range `requests` in flight."""
 
     store: str
     member: str
@@ -176,10 +172,7 @@ class PullStatsReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ReplicatorReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The full status of a replicator.
-
-    `waiting` lists the digests of the blobs that are queued for prefetching, not including the policy backlog.
-    """
+    """The full status of a replicator. `waiting` has the blobs in the prefetch queue, without the policy backlog."""
 
     pid: int
     since_ms: int

@@ -1,7 +1,9 @@
-"""Looks up a blob's current locations and residency, which may have changed since its fetch was planned."""
+"""Looks up what a fetch needs from the state when it runs: a blob's locations, residency and delta bases."""
 
+import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from consensus.errors import ConsensusError
@@ -10,9 +12,15 @@ from consensus.state.read.gc_queries import unlinked_and_unknown_blobs
 from consensus.system import sqlite
 from node.metadata.background_reads import ReaderPool
 from node.storage.purge_markers import was_purged
+from replication.fetch.delta import DeltaContext
+from replication.fetch.ratelimit import BandwidthLimiter
+from replication.fetch.sources import BlobRequest
+from replication.peers.client import PeerClient
+from replication.peers.delta_source import PeerDeltaSource
 from replication.peers.inventory import CacheIndex
+from replication.placement.bases import find_bases
 from replication.placement.scan import is_denied
-from replication.stores import BlobDenied, StoreFailed
+from replication.stores import BlobDenied, BlobStore, StoreFailed
 
 
 class BlobLocations(CacheIndex):
@@ -52,13 +60,28 @@ def may_be_needed(metadata: ReaderPool, data_dir: Path, digest: Digest) -> bool:
 
 
 def check_residency(region: str, metadata: ReaderPool, digest: Digest) -> None:
-    """Raise BlobDenied if a residency rule denies the blob in the region, or StoreFailed if that is unknown.
-
-    This applies to every download, because a rule can be added while a blob is in flight.
-    """
+    """Raise BlobDenied if a residency rule now denies the blob in the region, or StoreFailed if that is unknown."""
     try:
         denied = metadata.read_blocking(lambda txn: is_denied(txn, region, digest))
     except (ConsensusError, sqlite.Error) as error:
         raise StoreFailed(f"cannot read the residency rules for the blob: {error}") from error
     if denied:
         raise BlobDenied(f"a residency rule of the replication policy does not allow {digest} in region {region}")
+
+
+def create_delta_context(
+    region: str, readers: ReaderPool, peers: PeerClient, blobs: BlobStore, limiter: BandwidthLimiter
+) -> DeltaContext:
+    """Return the context with which the transfers from other regions reuse the blobs in `blobs`."""
+
+    async def read_bases(request: BlobRequest) -> list[Digest]:
+        try:
+            return await asyncio.to_thread(readers.read_blocking, partial(find_bases, request))
+        except (ConsensusError, sqlite.Error) as error:
+            raise StoreFailed(f"cannot read the manifests of the repository: {error}") from error
+
+    def choose_source(stores: Sequence[StoreId]) -> StoreId | None:
+        nearest = min(stores, key=peers.rtt_seconds, default=None)
+        return nearest if nearest and peers.region_of(nearest) != region else None
+
+    return DeltaContext(PeerDeltaSource(peers), blobs, limiter, read_bases, choose_source)

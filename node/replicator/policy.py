@@ -160,10 +160,7 @@ class PolicyController:
         return self._is_scanned and not self._cursor.projects and self._backlog.complete
 
     async def _follow_policy(self, watch: StateWatch, read_local: LocalReader) -> None:
-        """Keep the bandwidth limits up to date, and wake the planner when the policy changes.
-
-        This is a separate task because the planner can be delayed by an unavailable store or a long scan.
-        """
+        """Update the bandwidth limits and wake the planner after a change of policy, even while the planner is busy."""
         changes = watch.subscribe(*POLICY_KINDS, MEMBERSHIP)
         while True:
             active = await read_local(ReadTxn.policy)

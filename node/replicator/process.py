@@ -30,11 +30,10 @@ from node.metadata.background_reads import ReaderPool, background_reader
 from node.metadata.jobs import run_with_restarts
 from node.metadata.rpc import MetadataClient
 from node.metadata.watch import StateWatch
-from node.replicator.delta import create_delta_context
 from node.replicator.eviction import CacheEvictor
 from node.replicator.gossip import run_gossip
 from node.replicator.incoming import IncomingRecorder
-from node.replicator.locations import BlobLocations, check_residency, may_be_needed
+from node.replicator.locations import BlobLocations, check_residency, create_delta_context, may_be_needed
 from node.replicator.policy import PolicyController
 from node.replicator.prefetch import Prefetcher
 from node.replicator.repair import Repairer

@@ -47,8 +47,6 @@ BlobRead = tuple[str, Digest]  # A repository and a blob that was read from it.
 _FETCH_ERRORS = (
     sources.TransferError,
     sources.BlobLost,
-    sources.HoldersUnreachable,
-    sources.ReplicatorUnavailable,
     sources.SourcesUnreachable,
     sources.TooManyTransfers,
     sources.TransferAborted,
@@ -56,7 +54,6 @@ _FETCH_ERRORS = (
     stores.StoreError,
     stores.BlobDenied,
     stores.BlobNotFound,
-    stores.InvalidStore,
     stores.StoreFailed,
     stores.StoreFull,
     stores.StoreUnavailable,

@@ -18,7 +18,7 @@ from consensus.system import clock
 from consensus.system.tasks import TaskSet, run_all
 from consensus.system.timeouts import timeout_in_steps
 from replication.fetch.ratelimit import BandwidthLimiter
-from replication.fetch.sources import BlobRequest, Priority
+from replication.fetch.sources import BlobRequest, BlobSource, Priority
 from replication.peers.directory import PeerError
 from replication.peers.messages import MAX_BATCH_BLOBS, MAX_BATCHED_BLOB_BYTES, BatchedBlob, split_batch
 from replication.stores import DownloadStore, StoreError
@@ -30,14 +30,11 @@ MAX_BATCHES_BESIDE_READERS = 2  # While clients wait for other blobs, which need
 StoredObserver = Callable[[BlobRequest, StoreId, float | None], None]
 
 
-class BatchSource(Protocol):
+class BatchSource(BlobSource, Protocol):
     """A client that reads several blobs from another store with one request."""
 
     def stream_batch(self, store: StoreId, blobs: Sequence[BatchedBlob]) -> AsyncIterator[bytes]:
         """Stream the unverified body that `split_batch` divides. Raises PeerError."""
-
-    def rtt_seconds(self, store: StoreId) -> float:
-        """Return the last measured round-trip time to the store, or infinity if it is unknown."""
 
 
 @dataclass(eq=False, slots=True)

@@ -20,6 +20,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import cache, partial
 from typing import NamedTuple, Self
+from weakref import WeakValueDictionary
 
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock, tracing
@@ -28,11 +29,10 @@ from consensus.system.turns import in_turns, may_take_more
 from replication.fetch import stripes
 from replication.fetch.batches import BatchFetcher, BatchSource
 from replication.fetch.delta import DeltaContext
-from replication.fetch.outcomes import TransferObserver
+from replication.fetch.outcomes import TransferObserver, failure_outcome
 from replication.fetch.progress import RangeSubscription
 from replication.fetch.queue import BlobQueue, Place
 from replication.fetch.ratelimit import BandwidthLimiter
-from replication.fetch.results import ResultRecorder, describe_transfer
 from replication.fetch.scheduler import MAX_REQUESTS
 from replication.fetch.sources import (
     AdvertisedSources,
@@ -45,10 +45,10 @@ from replication.fetch.sources import (
     TooManyTransfers,
     TransferAborted,
     TransferError,
+    WorkSource,
 )
 from replication.fetch.stats import FetchStats
 from replication.fetch.transfer import Transfer
-from replication.fetch.work_source import WorkSource
 from replication.peers.inventory import PROPAGATION_SECONDS, CacheIndex
 from replication.peers.messages import TransferCause
 from replication.reports import MemberReport, ReplicatorReport
@@ -135,8 +135,7 @@ class Fetcher:
         )
         self._planned: set[Transfer] = set()  # The transfers that came from the work source.
         self._blocklist = SourceBlocklist()
-        self._stats = FetchStats()
-        self._results = ResultRecorder(observe, self._cache_index, self._stats, self._blocklist)
+        self._stats = FetchStats(observe)
         self._deliveries = Deliveries()
         self._transfers: dict[Digest, Transfer] = {}  # Those that have started.
         self._queued: dict[Digest, Transfer] = {}  # Those that wait for a slot. Each has a reader.
@@ -148,7 +147,7 @@ class Fetcher:
         self._deferred: deque[_DeferredFetch] = deque()
         self._tasks: dict[Transfer, asyncio.Task[None]] = {}  # Includes suspended transfers that are still stopping.
         self.listeners: set[FinishListener] = set()  # They learn the result of each fetch.
-        self._blocking_tasks: dict[Digest, asyncio.Task[None]] = {}
+        self._blocking_tasks = WeakValueDictionary[Digest, asyncio.Task[None]]()
 
     async def __aenter__(self) -> Self:
         return self
@@ -261,10 +260,7 @@ class Fetcher:
         return digest in self._transfers or digest in self._queued
 
     def enqueue(self, requests: Sequence[BlobRequest]) -> None:
-        """Queue blobs that have no reader. Projects take turns for the places.
-
-        Those with the priority POLICY are copies, which wait until the work sources have no more work.
-        """
+        """Queue blobs without a reader. Projects take turns. Those with the priority POLICY follow the work sources."""
         if copies := {request.digest: request for request in requests if request.priority is Priority.POLICY}:
             queue = _queue_of((self._copy_queue | copies).values(), MAX_COPY_QUEUE)
             self._copy_queue = {request.digest: request for request in queue}
@@ -280,13 +276,7 @@ class Fetcher:
 
     def delay_until(self, digest: Digest, task: asyncio.Task[None]) -> None:
         """Delay any new transfer of the blob until `task`, which has locked part of its data, has finished."""
-
-        def on_done(_: object) -> None:
-            if self._blocking_tasks.get(digest) is task:
-                del self._blocking_tasks[digest]
-
         self._blocking_tasks[digest] = task
-        task.add_done_callback(on_done)
 
     def _idle(self) -> list[Transfer]:
         """Return the idle transfers, ordered so that the last one is the first to be paused or suspended."""
@@ -319,12 +309,11 @@ class Fetcher:
 
     def _create(self, request: BlobRequest) -> Transfer:
         request = self._blocklist.without_blocked(self._with_cached_sources(request))
+        lookup = partial(self._current_sources, request)
         return Transfer(
             request,
             self._source,
-            AdvertisedSources(
-                partial(self._current_sources, request), self._gossip_seconds, self._cache_index.report_missing
-            ),
+            AdvertisedSources(lookup, self._gossip_seconds, self._cache_index.report_missing),
             self._deliveries,
             limiter=self.limiter,
             is_wanted=partial(self._is_wanted, request.digest),
@@ -335,8 +324,8 @@ class Fetcher:
         request = transfer.blob_request
         transfer.started_at = clock.monotonic()
         lock_holders = [task for other, task in self._tasks.items() if other.blob_request.digest == request.digest]
-        if request.digest in self._blocking_tasks:
-            lock_holders.append(self._blocking_tasks[request.digest])
+        if blocking_task := self._blocking_tasks.get(request.digest):
+            lock_holders.append(blocking_task)
 
         self._transfers[request.digest] = transfer
         task = asyncio.get_running_loop().create_task(self._run(transfer, lock_holders))
@@ -345,9 +334,8 @@ class Fetcher:
         return transfer
 
     def _with_cached_sources(self, request: BlobRequest) -> BlobRequest:
-        return request.with_sources(
-            store for store in self._cache_index.locations(request.digest) if store != self._blobs.store_id
-        )
+        stores = self._cache_index.locations(request.digest)
+        return request.with_sources(store for store in stores if store != self._blobs.store_id)
 
     def _current_sources(self, request: BlobRequest) -> Sequence[StoreId]:
         """Return the currently known sources of the blob, except those that sent corrupt data."""
@@ -492,26 +480,35 @@ class Fetcher:
             transfer.stripe_bytes = stripes.stripe_size(total_bytes, max_stripes(nearest))
 
     async def _run(self, transfer: Transfer, after: Collection[asyncio.Task[None]]) -> None:
+        request = transfer.blob_request
         started_at = clock.monotonic()
         try:
-            with tracing.child_span("fetch blob", transfer.blob_request.traceparent) as span:
+            with tracing.child_span("fetch blob", request.traceparent) as span:
                 try:
                     await transfer.run(self._blobs, self._downloads, after)
                 finally:
                     if span:
-                        describe_transfer(span, transfer)
+                        span.set_attribute("meridian.blob.digest", str(request.digest))
+                        span.set_attribute("meridian.blob.size_bytes", request.size_bytes)
+                        span.set_attribute("meridian.blob.received_bytes", transfer.received_bytes)
+                    if span and transfer.failure and not transfer.suspended:
+                        tracing.mark_failed(span, failure_outcome(transfer.failure))
         finally:
             self._remove(transfer)
             self._planned.discard(transfer)
+            self._blocklist.block(request.digest, transfer.bad_sources)
             if not transfer.already_present:
-                self._results.record(transfer, clock.monotonic() - started_at)
+                self._stats.record_result(transfer, clock.monotonic() - started_at)
+                if not transfer.failure:
+                    self._cache_index.record_stored(request.digest)
             if not transfer.suspended:
-                self._finish(transfer.blob_request.digest, transfer.failure)
+                self._finish(request.digest, transfer.failure)
         self.start_background()
 
     def _record_batched(self, request: BlobRequest, source: StoreId, seconds: float | None) -> None:
         if seconds is not None:
-            self._results.record_batched(request, source, seconds)
+            self._stats.record_batched(request, source, seconds)
+            self._cache_index.record_stored(request.digest)
         self._finish(request.digest, None)
 
 

@@ -20,6 +20,8 @@ from replication.timing import RECHECK_SECONDS
 
 MAX_LOOKUP_SECONDS = 2.0
 MAX_MESSAGE_PARTS_BYTES = 256 * 1024
+BLOCK_SECONDS = 60.0
+MAX_ENTRIES = 4096
 
 log = logging.getLogger(__name__)
 
@@ -163,6 +165,20 @@ class BlobRequest:
         return replace(self, sources=tuple(dict.fromkeys((*self.sources, *stores))))
 
 
+class WorkSource(Protocol):
+    """A source of blobs to fetch in the background, without a request from any reader."""
+
+    def next(self) -> BlobRequest | None:
+        """Return the most urgent blob that is not in flight, or None. Called only when a slot is free."""
+
+    def on_finished(self, digest: Digest, *, stored: bool, tried: bool = True) -> None:
+        """Record that a fetch has finished, whether or not this source planned it.
+
+        `stored` is true if the blob is now present. `tried` is false if the fetch was skipped because no store that has
+        the blob is reachable.
+        """
+
+
 def message_batches(requests: Iterable[BlobRequest]) -> Iterator[list[BlobRequest]]:
     """Divide requests into batches with at most twice MAX_MESSAGE_PARTS_BYTES of part digests each."""
     batch: list[BlobRequest] = []
@@ -179,10 +195,6 @@ def require_size(stream: RangeResponse, size_bytes: int) -> None:
     """Raise PeerProtocolError unless the source reports this size for the blob."""
     if stream.size_bytes != size_bytes:
         raise PeerProtocolError(f"the source reports a blob size of {stream.size_bytes} bytes, expected {size_bytes}")
-
-
-BLOCK_SECONDS = 60.0
-MAX_ENTRIES = 4096
 
 
 class SourceBlocklist:

@@ -1,11 +1,14 @@
-"""Statistics on finished fetches, and the rates of active transfers. Does no I/O."""
+"""Logs and counts the results of fetches, and measures the rates of active transfers."""
 
+import logging
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from consensus.model.names import Digest
+from consensus.model.names import Digest, StoreId
 from consensus.system import clock
+from replication.fetch.outcomes import BytesBySource, TransferObserver, TransferRecord, failure_outcome
+from replication.fetch.sources import BlobLost, BlobRequest
 from replication.fetch.transfer import Transfer
 from replication.reports import (
     MAX_FAILURES,
@@ -21,6 +24,8 @@ from replication.reports import (
     TransferReport,
 )
 from replication.timing import RECHECK_SECONDS
+
+log = logging.getLogger(__name__)
 
 
 class _Sample(NamedTuple):
@@ -57,13 +62,14 @@ class RateMeter:
 
 
 class FetchStats:
-    """The statistics of one fetcher since it started."""
+    """The statistics of one fetcher since it started. `observe` gets each result."""
 
-    def __init__(self) -> None:
+    def __init__(self, observe: TransferObserver = lambda _: None) -> None:
+        self._observe = observe
         self._since_ms = clock.wall_ms()
         self.misses = 0
         self._stored = 0
-        self.received_bytes = 0
+        self._received_bytes = 0
         self._failed: Counter[str] = Counter()
         self._failures: dict[Digest, FailureReport] = {}  # Newest last.
         self._lags: deque[float] = deque(maxlen=MAX_LAG_SAMPLES)
@@ -78,16 +84,48 @@ class FetchStats:
     def record_end(self, transfer: Transfer) -> None:
         """Record that a transfer has ended, successfully or not."""
         self._meters.pop(transfer, None)
-        self.received_bytes += transfer.received_bytes
+        self._received_bytes += transfer.received_bytes
         if transfer.failure:
             self.record_failure(transfer.blob_request.digest, transfer.failure)
 
-    def record_stored(self, digest: Digest, lag_seconds: float | None) -> None:
-        """Count a stored blob. `lag_seconds` is the time since this node needed it, if known."""
+    def record_result(self, transfer: Transfer, seconds: float) -> None:
+        """Log and count a transfer that has ended after `seconds`."""
+        request = transfer.blob_request
+        failure = transfer.failure
+        if failure and not transfer.suspended:
+            stores = sorted(transfer.used_sources or request.sources)
+            fields = {"digest": str(request.digest), "reason": str(failure), "stores": stores}
+            if isinstance(failure, BlobLost):
+                log.error("blob_lost", extra=fields)
+            else:
+                log.warning("blob_fetch_failed", extra=fields)
+        if transfer.part_digests_discarded:
+            log.error("part_digests_invalid", extra={"digest": str(request.digest), "stores": sorted(request.sources)})
+
+        outcome = "stored"
+        if failure:
+            outcome = "suspended" if transfer.suspended else failure_outcome(failure)
+        lag_seconds = None if failure else self.record_stored(request)
+        source_errors = {str(cause): count for cause, count in transfer.source_errors.items()}
+        details = (request, transfer.by_source, transfer.was_requested)
+        self._observe(TransferRecord(outcome, seconds, transfer.received_bytes, source_errors, lag_seconds, *details))
+
+    def record_batched(self, request: BlobRequest, source: StoreId, seconds: float) -> None:
+        """Count a blob that a batch has stored."""
+        self._received_bytes += request.size_bytes
+        lag_seconds = self.record_stored(request)
+        by_source = BytesBySource(Counter({source: request.size_bytes}))
+        self._observe(TransferRecord("stored", seconds, request.size_bytes, {}, lag_seconds, request, by_source))
+
+    def record_stored(self, request: BlobRequest) -> float | None:
+        """Count a stored blob. Return for how many seconds this node has needed it, or None if its push is unknown."""
         self._stored += 1
-        self._failures.pop(digest, None)
-        if lag_seconds is not None:
-            self._lags.append(lag_seconds)
+        self._failures.pop(request.digest, None)
+        if not request.pushed_ms:
+            return None
+        lag_ms = clock.cluster_ms() - max(request.pushed_ms, request.needed_ms)
+        self._lags.append(max(0, lag_ms) / 1000)
+        return self._lags[-1]
 
     def record_failure(self, digest: Digest, error: Exception) -> None:
         """Record a failure to fetch the blob."""
@@ -115,7 +153,7 @@ class FetchStats:
             misses=self.misses,
             stored=self._stored,
             failed=dict(self._failed),
-            received_bytes=self.received_bytes + sum(transfer.received_bytes for transfer in active),
+            received_bytes=self._received_bytes + sum(transfer.received_bytes for transfer in active),
         )
         return ReplicatorReport(
             pid=pid,

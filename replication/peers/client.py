@@ -156,7 +156,7 @@ class PeerClient:
         with self._translate_errors(member):
             request = self._send(member, "GET", IDENTITY_PATH)
             async with timeout_in_steps(LATE_SECONDS), request as response:
-                body = await self._read_body(member, response)
+                body = await self._read_body(member, response, MAX_RESPONSE_BYTES)
 
         try:
             identity = msgspec.json.decode(body, type=PeerIdentity)
@@ -410,18 +410,15 @@ class PeerClient:
         """Send a request and return the whole response. An early response ends the sending of the body."""
         body = request.body
         options = {
-            "data": io.BytesIO(body)
-            if isinstance(body, bytes)
-            else body and self._until_cut(member, request.target, body),
+            "data": io.BytesIO(body) if isinstance(body, bytes) else body and self._until_cut(member, request, body),
             "expect100": request.expect_continue,
             "headers": [*request.headers, (REGION_HEADER, self._region)],
             "timeout": _timeout(request.timeout_seconds),
         }
         async with self._send(member, request.method, request.target, **options) as response:
-            headers = [
-                (name.decode("latin-1").lower(), value.decode("latin-1")) for name, value in response.raw_headers
-            ]
-            return PeerResponse(response.status, headers, await self._read_body(member, response))
+            raw_headers = response.raw_headers
+            headers = [(name.decode("latin-1").lower(), value.decode("latin-1")) for name, value in raw_headers]
+            return PeerResponse(response.status, headers, await self._read_body(member, response, MAX_RESPONSE_BYTES))
 
     @asynccontextmanager
     async def _send(
@@ -474,9 +471,9 @@ class PeerClient:
                 self._responded_at[member] = clock.monotonic()
                 yield chunk
 
-    async def _until_cut(self, member: str, target: str, body: AsyncIterable[bytes]) -> AsyncIterator[bytes]:
+    async def _until_cut(self, member: str, request: PeerRequest, body: AsyncIterable[bytes]) -> AsyncIterator[bytes]:
         async for chunk in body:
-            self._check_link(member, target)
+            self._check_link(member, request.target)
             yield chunk
 
     def _check_link(self, member: str, target: str) -> float:
@@ -487,8 +484,7 @@ class PeerClient:
             raise PeerUnreachable(f"{member}: the link is cut, because a drill isolates the calling member")
         return delay
 
-    async def _read_body(self, member: str, response: aiohttp.ClientResponse, max_bytes: int = 0) -> bytes:
-        max_bytes = max_bytes or MAX_RESPONSE_BYTES
+    async def _read_body(self, member: str, response: aiohttp.ClientResponse, max_bytes: int) -> bytes:
         body = bytearray()
         async for chunk in self._chunks(member, response):
             body += chunk

@@ -188,10 +188,7 @@ class Backlog:
             self._make_room(len(self._fetches) - self._capacity)
 
     def take_rescan_request(self) -> bool:
-        """Return whether entries were dropped and there is now room for them.
-
-        If so, the caller must add all required blobs again. This returns True only once for each overflow.
-        """
+        """Return True once after an overflow, when there is room again. The caller must then add all required blobs."""
         has_room_for_untried = self._dropped_untried and self.backfill_capacity > 0
         has_room_for_failed = self._dropped_failed and len(self._fetches) <= self._capacity // 2
         is_due = has_room_for_untried or has_room_for_failed

@@ -30,11 +30,7 @@ def is_evictable(local_store: StoreId, recorded: Collection[StoreId], confirmed:
 
 
 def least_recently_read(blobs: Iterable[CachedBlob], limit: int) -> list[CachedBlob]:
-    """Return up to `limit` cached blobs, least recently read first.
-
-    Taking sizes and read counts into account was also tried. On the trace in bench/pulls, it saves only one pull in a
-    hundred.
-    """
+    """Return up to `limit` cached blobs, least recently read first. Sizes and counts save only 1% (bench/pulls)."""
     return heapq.nsmallest(limit, blobs)
 
 

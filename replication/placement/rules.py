@@ -191,10 +191,7 @@ def allows_prefetch(policy: ReplicationPolicy, repository: str, region: str) -> 
 
 
 def _rule_matches(rule: ReplicationRule, selectors: Sequence[ManifestSelectors]) -> bool:
-    """Return whether the rule's tag and type filters match.
-
-    They may match different manifests, such as the tag of an index and the type of an image in that index.
-    """
+    """Return whether the rule's tag and type filters match, each on the image or on any manifest related to it."""
     tags = chain.from_iterable(selector.tags for selector in selectors)
     if rule.tags and not any(matches(rule.tags, tag) for tag in tags):
         return False

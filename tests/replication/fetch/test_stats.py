@@ -11,7 +11,7 @@ from consensus.model.names import Digest
 from consensus.system import clock
 from node.storage.filesystem import FilesystemStore
 from replication.fetch.fetcher import Fetcher
-from replication.fetch.sources import BlobLost, SourcesUnreachable
+from replication.fetch.sources import BlobLost, BlobRequest, SourcesUnreachable
 from replication.fetch.stats import FetchStats, RateMeter
 from replication.reports import MAX_FAILURES, MAX_LAG_SAMPLES, RATE_SECONDS, MemberReport, ReplicatorReport
 from tests.support.replication.fetching import OTHER, STORE, GatedSource, follow, running_fetcher, until_idle
@@ -63,20 +63,24 @@ def test_failures_are_bounded_and_listed_newest_first(monkeypatch: pytest.Monkey
     assert result.totals.failed == {"SourcesUnreachable": 100, "BlobLost": 1}
 
 
-def test_lag_percentiles_cover_only_recent_blobs() -> None:
+def test_lag_percentiles_cover_only_recent_blobs(monkeypatch):
     stats = FetchStats()
+
+    def store_after(seconds):
+        monkeypatch.setattr(clock, "cluster_ms", lambda: 1 + 1000 * seconds)
+        stats.record_stored(BlobRequest(digest(0), 1, (), pushed_ms=1, needed_ms=1))
 
     def lag() -> tuple[object, ...]:
         result = stats.report((), pid=1, waiting=(), members=()).lag
         return (result.count, result.p50_seconds, result.p99_seconds)
 
     assert lag() == (0, None, None)
-    stats.record_stored(digest(0), None)
+    stats.record_stored(BlobRequest(digest(0), 1, ()))
     assert lag() == (0, None, None)
-    stats.record_stored(digest(0), 3.0)
+    store_after(3)
     assert lag() == (1, 3.0, 3.0)
     for number in range(2 * MAX_LAG_SAMPLES):
-        stats.record_stored(digest(0), float(number))
+        store_after(number)
     assert lag() == (MAX_LAG_SAMPLES, 1500.0, 1990.0)
 
 

@@ -17,9 +17,8 @@ from node.storage.filesystem import FilesystemStore
 from replication.fetch.fetcher import Fetcher
 from replication.fetch.outcomes import TransferRecord
 from replication.fetch.ratelimit import BandwidthLimiter
-from replication.fetch.sources import BlobRequest, Priority
+from replication.fetch.sources import BlobRequest, Priority, WorkSource
 from replication.fetch.transfer import Transfer
-from replication.fetch.work_source import WorkSource
 from replication.peers.directory import PeerBlobNotFound, PeerUnreachable
 from replication.peers.link import LinkLimit
 from replication.peers.messages import NO_REASON, RangeResponse, TransferReason

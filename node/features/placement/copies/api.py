@@ -148,10 +148,7 @@ async def _repair_reports(cluster: ClusterClient) -> list[RepairReport]:
 
 
 def _single_copies(layout: Layout, counts: BlobCounts) -> list[MemberBlobs]:
-    """Return the blobs that only each member's store has, in the order of the members.
-
-    A copy in an unreachable store counts only if no reachable store has one.
-    """
+    """Return each member's only copies, in order. An unreachable store counts only if no reachable one has the blob."""
     counted_stores = cache(layout.counted_stores)
     reachable_stores = {member.store for member in layout.members if member.reachable}
     groups_by_store = defaultdict(list)

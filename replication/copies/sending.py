@@ -13,13 +13,14 @@ from consensus.system import clock
 from consensus.system.tasks import TaskSet
 from consensus.system.turns import in_turns
 from replication.copies.targets import Target
-from replication.peers.directory import PeerError, PeerUnreachable
+from replication.peers.directory import DISTANT_SECONDS, PeerError, PeerUnreachable
 from replication.peers.link import LinkLimit
 from replication.peers.messages import MAX_BATCH_BLOBS, BatchedBlob
 from replication.timing import BUSY_SECONDS
 
 MAX_SENT_BYTES = 4 * 1024 * 1024  # In one batch.
 MAX_REQUESTS = 4  # From one gateway to one member, at a time.
+SLOW_START_BYTES = 384 * 1024  # An idle connection carries this in five round trips, and 1 MiB in seven.
 
 
 class _Send(NamedTuple):
@@ -36,6 +37,11 @@ class SendQueue:
         self._waiting: list[_Send] = []
         self._is_waiting_for_link = False
         self._requests = TaskSet()
+
+    @property
+    def enough_bytes(self) -> int:
+        """The size from which blobs get a request of their own, if one is free."""
+        return SLOW_START_BYTES if self._link.idle_seconds >= DISTANT_SECONDS else MAX_SENT_BYTES
 
     def send(self, blobs: Sequence[BatchedBlob]) -> list[asyncio.Future[bool]]:
         """Queue blobs, and return for each one whether the member has stored it."""
@@ -59,10 +65,15 @@ class SendQueue:
     def _take_batch(self) -> list[_Send]:
         room_bytes = min(MAX_SENT_BYTES, self._link.current_bytes())
         waiting = in_turns(self._waiting, lambda send: send.blob.project)
+        waiting_bytes = sum(send.blob.size_bytes for send in waiting)
+        requests = max(1, min(waiting_bytes // self.enough_bytes, MAX_REQUESTS - len(self._requests)))
+
         batch: list[_Send] = []
+        batch_bytes = 0
         for send in waiting[:MAX_BATCH_BLOBS]:
-            room_bytes -= send.blob.size_bytes
-            if batch and room_bytes < 0:
+            has_its_share = requests > 1 and batch_bytes >= waiting_bytes // requests
+            batch_bytes += send.blob.size_bytes
+            if batch and (has_its_share or batch_bytes > room_bytes):
                 break
             batch.append(send)
         self._waiting = waiting[len(batch) :]

@@ -31,7 +31,7 @@ from replication.timing import BUSY_SECONDS, LATE_SECONDS, RECHECK_SECONDS, SCAN
 MAX_TASKS = 1024  # Per gateway. Each copies one large upload, or the small ones that arrived together.
 MAX_REPOSITORY_UPLOADS = 256
 MAX_REMEMBERED_TARGETS = 8192  # Repositories.
-LINGER_SECONDS = 0.5  # Small blobs wait for their manifest for at most this long, and up to MIN_MULTIPART_BYTES.
+LINGER_SECONDS = 0.5  # Small blobs wait for their manifest for at most this long, unless they are enough for a batch.
 MARK_SECONDS = 0.01  # The pause between two reads of another gateway's mark in shared memory.
 MIN_LAG_BYTES = 2 * 1024 * 1024
 # The sockets can buffer about this much, so the client may already be waiting for the response. The pauses within any
@@ -227,10 +227,11 @@ class UploadCopier:
     async def _send_together(self, repository: RepositoryUploads, wait: PushWait) -> None:
         uploads = repository.lingering
         due_at = clock.monotonic() + LINGER_SECONDS
+        enough_bytes = min([MIN_MULTIPART_BYTES, *(queue.enough_bytes for queue in self._queues.values())])
         while not await wait_for_event(repository.is_awaited, MARK_SECONDS) and clock.monotonic() < due_at:
             blobs = [upload.blob for upload in uploads if upload.blob]
             is_awaited = any(self._targets.marks.is_marked(f"awaited {blob.digest}") for blob in blobs)
-            if is_awaited or sum(blob.size_bytes for blob in blobs) >= MIN_MULTIPART_BYTES:
+            if is_awaited or sum(blob.size_bytes for blob in blobs) >= enough_bytes:
                 break
 
         repository.lingering = []

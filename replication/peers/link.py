@@ -56,6 +56,11 @@ class LinkLimit:
         self._idle_round_trips.append(lowest_seconds)
 
     @property
+    def idle_seconds(self) -> float:
+        """The round-trip time without a queue, or 0 before the first request."""
+        return min(self._idle_round_trips, default=0.0)
+
+    @property
     def is_congested(self) -> bool:
         """Whether requests wait for the link, or several of them share a queue. A lone request may follow a pause."""
         return bool(self._waiting) or (len(self._in_flight) > 1 and self._is_full)
@@ -106,7 +111,7 @@ class LinkLimit:
 
     @property
     def _queue_seconds(self) -> float:
-        return max(0.0, min(self._round_trips) - min(self._idle_round_trips, default=0.0))
+        return max(0.0, min(self._round_trips) - self.idle_seconds)
 
     @property
     def _is_full(self) -> bool:
@@ -119,7 +124,7 @@ class LinkLimit:
     def _resize(self, size_bytes: int, delivered_bytes: int, seconds: float) -> None:
         """Adjust the limit after a request, during whose `seconds` all requests got `delivered_bytes`."""
         self._rates.append(delivered_bytes / seconds)
-        idle_seconds = min(self._idle_round_trips, default=0.0)
+        idle_seconds = self.idle_seconds
 
         # Without a queue, a request takes one round trip, or two on a connection that is still in slow start.
         request_seconds = max(idle_seconds, min(seconds - self._queue_seconds, 2 * idle_seconds))

@@ -208,10 +208,10 @@ async def test_layer_that_is_pushed_again_after_its_deletion_is_recorded_at_once
         assert eu.state_reader.read_blocking(lambda txn: txn.repositories_with(Digest.parse(digest), 1)) == [REPOSITORY]
 
 
-@pytest.mark.parametrize("round_trip", [0.0, 0.08])
+@pytest.mark.parametrize(("round_trip", "max_requests"), [(0.0, 1), (0.08, 3)])
 @on_uvloop
-async def test_small_layers_that_arrive_together_take_one_request_and_no_call_to_a_replicator(
-    cluster, monkeypatch, round_trip
+async def test_small_layers_that_arrive_together_take_few_requests_and_no_call_to_a_replicator(
+    cluster, monkeypatch, round_trip, max_requests
 ):
     monkeypatch.setattr("node.runtime.faults.FaultFile.link_delay", lambda *_: round_trip)
     monkeypatch.setattr("node.registry.intents.writer.BATCH_SECONDS", 600)
@@ -230,5 +230,7 @@ async def test_small_layers_that_arrive_together_take_one_request_and_no_call_to
 
         await until(lambda: us.peer_recorder.started == len(us.peer_recorder.finished))
         routes = [peer_routes(node)[before:] for node, before in zip((eu, us, ap), requests_before, strict=True)]
-        assert [route for route in chain(*routes) if route != "identity"] == ["sent_batch"]
+        requests = [route for route in chain(*routes) if route != "identity"]
+        assert set(requests) == {"sent_batch"}
+        assert len(requests) <= max_requests
         assert [call for call in chain(*calls) if b"UntilInventoryChanged" not in call[1].message] == []

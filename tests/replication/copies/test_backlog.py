@@ -11,7 +11,7 @@ from tests.support.virtual_time import on_virtual_time
 RATE = 8  # Pushes a second. With one request for each, that is 80% of what a member can do.
 
 
-async def push_at_fixed_rate(gateway, seconds):
+async def push_at_fixed_rate(gateway, seconds, rate=RATE):
     """Return the warning, the stores and the duration of each push."""
 
     async def timed_push():
@@ -19,9 +19,9 @@ async def push_at_fixed_rate(gateway, seconds):
         return *await gateway.push(), clock.monotonic() - started_at
 
     pushes = []
-    for _ in range(seconds * RATE):
+    for _ in range(seconds * rate):
         pushes.append(asyncio.create_task(timed_push()))
-        await asyncio.sleep(1 / RATE)
+        await asyncio.sleep(1 / rate)
     return await asyncio.gather(*pushes)
 
 
@@ -34,6 +34,23 @@ async def test_calm_push_takes_one_request():
     assert all((warning, stores) == ("", {US.store}) for warning, stores, _ in pushes)
     assert [(kind, len(digests)) for kind, digests in members.us.requests] == [("send", 5)] * len(pushes)
     assert members.eu.requests == members.ap.requests == []
+
+
+@on_virtual_time
+async def test_distant_member_gets_a_calm_push_on_two_connections_and_a_backlog_in_fewer_requests():
+    members = SimulatedMembers(is_distant=True)
+    async with simulated_gateway(members) as gateway:
+        await gateway.push()  # This measures the distance.
+        members.us.requests.clear()
+        await push_at_fixed_rate(gateway, 5, rate=1)
+        assert [len(digests) for _, digests in members.us.requests] == [3, 2] * 5
+
+        members.us.requests.clear()
+        members.us.stalled_until = clock.monotonic() + 4
+        pushes = await push_at_fixed_rate(gateway, 10)
+
+    assert [warning for warning, _, _ in pushes] == [""] * len(pushes)
+    assert len(members.us.requests) < len(pushes)
 
 
 @pytest.mark.parametrize(("fault", "seconds"), [("stalled_until", 4), ("stalled_until", 10), ("frozen_until", 10)])

@@ -78,7 +78,8 @@ class SimulatedMembers:
 
     own = EU
 
-    def __init__(self):
+    def __init__(self, *, is_distant=False):
+        self._network_seconds = ROUND_TRIP_SECONDS if is_distant else 0.02
         self.eu, self.us, self.ap = map(SimulatedMember, MEMBERS)
         self.marks = SharedMarks()
         self._links = defaultdict(LinkLimit)
@@ -94,7 +95,7 @@ class SimulatedMembers:
         return True
 
     def send(self, member, blobs):
-        self.link(member).record_round_trip(ROUND_TRIP_SECONDS, ROUND_TRIP_SECONDS)
+        self.link(member).record_round_trip(self._network_seconds, self._network_seconds)
         return getattr(self, member.name).respond("send", [blob.digest for blob in blobs], SENT_SECONDS)
 
     def link(self, member):

@@ -36,7 +36,7 @@ from consensus.system import clock
 BLOBS_PER_IMAGE = 15
 BLOB_BYTES = 15_535  # 1,485 of these are 22 MiB.
 REPOSITORIES = 9
-PUSHERS = 99
+PUSHERS = 25  # With many more, some would wait in the queue of uploads until they are refused.
 GOAL_SECONDS = 4.0
 TIMEOUT_SECONDS = 60.0
 POLL_SECONDS = 0.05

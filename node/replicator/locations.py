@@ -48,10 +48,7 @@ class BlobLocations(CacheIndex):
 
 
 def may_be_needed(metadata: ReaderPool, data_dir: Path, digest: Digest) -> bool:
-    """Return False if a blob has left all repositories, or is unknown and has been purged from this node.
-
-    Any other unknown blob can be a durable push that is in progress.
-    """
+    """Return False if a blob has left all repositories, or was purged here. An unknown one may be in a push."""
     with suppress(ConsensusError, sqlite.Error):
         unlinked, unknown = metadata.read_blocking(lambda txn: unlinked_and_unknown_blobs(txn, [digest]))
         if not unknown:

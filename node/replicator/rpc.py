@@ -63,10 +63,7 @@ _FETCH_ERRORS = (
 
 
 class RangeProgress(NamedTuple):
-    """The state of a subscription. The range is readable up to the offset `limit`, in the download with this ID.
-
-    The ID is "" while the blob waits for its turn, and if it was already stored.
-    """
+    """A range is readable up to `limit` in this download. The ID is "" while it is queued, or if it was stored."""
 
     download_id: str
     limit: int
@@ -159,10 +156,7 @@ class ReplicatorService:
 
 
 class ReplicatorClient:
-    """A gateway's client for the replicator. It reconnects automatically.
-
-    `is_unresponsive` is true from the end of `until_unresponsive` to the next response.
-    """
+    """A gateway's client, which reconnects. `is_unresponsive` lasts from `until_unresponsive` to the next response."""
 
     def __init__(self, socket: Path) -> None:
         self.is_unresponsive = False
@@ -171,29 +165,20 @@ class ReplicatorClient:
         self._unlimited_until: dict[StoreId, float] = {}
 
     async def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[RangeProgress]:
-        """Request a range of a blob, and yield its progress. The caller must stop when that is complete.
-
-        Raises TransferError and StoreError. ReplicatorUnavailable means that the replicator has disconnected, or has
-        sent nothing to any caller for SILENCE_SECONDS, or for CONNECT_TIMEOUT_SECONDS before its first message to this
-        one.
-        """
-        seconds = CONNECT_TIMEOUT_SECONDS
+        """Yield the progress of a range. The caller must stop when it is complete. Raises TransferError, StoreError."""
+        call = ReplicatorService.subscribe.request(request, start, stop)
         try:
-            async with aclosing(self._stream(ReplicatorService.subscribe.request(request, start, stop))) as responses:
-                while True:
-                    async with self._silence.limit(seconds):
-                        progress = await anext(responses)
-                    seconds = SILENCE_SECONDS
+            async with aclosing(self._stream_unless_silent(call, SILENCE_SECONDS)) as responses:
+                async for progress in responses:
                     yield progress
         except TransferError as error:
             error.digest = request.digest
             raise
-        except (StopAsyncIteration, TimeoutError) as error:
-            raise ReplicatorUnavailable(_NO_RESPONSE, request.digest) from error
+        raise ReplicatorUnavailable(_NO_RESPONSE, request.digest)
 
     def fetch_copies(self, requests: list[BlobRequest]) -> AsyncGenerator[CopyProgress]:
         """Run `replication.copies.receiving.fetch_copies`. Raises ReplicatorUnavailable."""
-        return self._stream(ReplicatorService.fetch_copies.request(requests))
+        return self._stream_unless_silent(ReplicatorService.fetch_copies.request(requests), CONNECT_TIMEOUT_SECONDS)
 
     def follow_upload(self, upload: RemoteUpload) -> AsyncGenerator[int]:
         """Follow an upload on another member, and yield the bytes that have arrived. Raises ReplicatorUnavailable."""
@@ -272,6 +257,21 @@ class ReplicatorClient:
                     yield response
         except (OSError, InvalidCommand) as error:
             raise ReplicatorUnavailable(_NO_RESPONSE) from error
+
+    async def _stream_unless_silent[T](self, request: StreamRequest[T], later_seconds: float) -> AsyncGenerator[T]:
+        """Fail if no caller gets a message for CONNECT_TIMEOUT_SECONDS, or for `later_seconds` after a response."""
+        seconds = CONNECT_TIMEOUT_SECONDS
+        async with aclosing(self._stream(request)) as responses:
+            while True:
+                try:
+                    async with self._silence.limit(seconds):
+                        response = await anext(responses, None)
+                except TimeoutError as error:
+                    raise ReplicatorUnavailable(_NO_RESPONSE) from error
+                if response is None:
+                    return
+                seconds = later_seconds
+                yield response
 
     async def _first[T](self, request: StreamRequest[T], *, wait_for_server: bool = True) -> T | None:
         """Return the first response of a stream, or None if the call fails."""

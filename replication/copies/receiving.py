@@ -24,10 +24,7 @@ class CopyProgress(NamedTuple):
 
 
 async def fetch_copies(fetcher: Fetcher, requests: Sequence[BlobRequest]) -> AsyncGenerator[CopyProgress]:
-    """Yield an update at once, and then after each change, until every fetch has ended.
-
-    Blobs with the priority POLICY are only queued. The others are fetched like those of a pull while this runs.
-    """
+    """Yield an update at once and after each change. Blobs are fetched like those of a pull, or queued for POLICY."""
     missing = {request.digest for request in requests}
     stored: list[Digest] = []
     failures: list[Exception] = []

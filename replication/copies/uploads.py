@@ -341,7 +341,7 @@ class UploadCopier:
     async def _have_stored(
         self, upload: CopiedUpload, blob: BlobDescriptor, target: Target, request: KeepRequest
     ) -> bool:
-        """Wait for the copy for as long as the member is busy. Return False if its store cannot take it."""
+        """Wait for the copy for as long as the member is busy. Return False if the member reports a failure."""
         patient_until = clock.monotonic() + BUSY_SECONDS
         while True:
             async with aclosing(target.keep(request)) as reports:
@@ -352,5 +352,5 @@ class UploadCopier:
                         target.mark_copied(blob.digest)
                     has_stalled = clock.monotonic() > patient_until and not target.is_busy
                     if report.stored or report.reason or has_stalled:
-                        return not (report.has_store_failed or report.denied)
+                        return bool(report.stored) or not report.reason
             await asyncio.sleep(RECHECK_SECONDS)

@@ -237,12 +237,15 @@ def test_largest_report_fits_into_a_message() -> None:
     assert len(msgspec.msgpack.encode(report)) <= MAX_MESSAGE_BYTES
 
 
-async def test_missing_replicator_fails_a_subscription(socket: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    "call", [lambda client, blob: client.subscribe(blob, 0, 1), lambda client, blob: client.fetch_copies([blob])]
+)
+async def test_silent_replicator_fails_a_pull_and_a_copy(socket, monkeypatch, call):
     monkeypatch.setattr(rpc, "CONNECT_TIMEOUT_SECONDS", 0.06)
     monkeypatch.setattr(silence, "TICK_SECONDS", 0.02)
     client = ReplicatorClient(socket)
     with pytest.raises(ReplicatorUnavailable, match="not responding"):
-        await anext(client.subscribe(BlobRequest(Digest.parse(LONGEST_DIGEST), 1, ()), 0, 1))
+        await anext(call(client, BlobRequest(Digest.parse(LONGEST_DIGEST), 1, ())))
     await client.close()
 
 

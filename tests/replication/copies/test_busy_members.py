@@ -38,6 +38,19 @@ async def test_push_waits_for_a_member_that_confirms_other_blobs(is_silent, seco
     assert not members.ap.requests
 
 
+@on_virtual_time
+async def test_large_upload_goes_to_the_next_member_if_the_first_takes_batches_but_cannot_fetch():
+    members = SimulatedMembers()
+    members.us.fetch_failure = "ReplicatorUnavailable"
+    async with simulated_gateway(members) as gateway:
+        assert await gateway.push() == ("", {US.store})
+        (layer,) = gateway.new_blobs(1, 2_000_000)
+        await gateway.upload(layer)
+        await asyncio.sleep(1)
+        assert members.ap.stored == {str(layer.digest)}
+        assert await gateway.put_manifest([layer]) == ("", {AP.store})
+
+
 @pytest.mark.parametrize("fault", ["frozen_until", "stalled_until"])
 @on_virtual_time
 async def test_member_that_confirms_nothing_is_replaced(fault):

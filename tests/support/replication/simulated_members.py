@@ -51,10 +51,14 @@ class SimulatedMember:
         self.frozen_until = self.stalled_until = 0.0
         self.ready_at = defaultdict(float)  # A request with one of these blobs takes until then.
         self.hides_waits = False  # Such a request gets no reports meanwhile.
+        self.fetch_failure = ""
         self._cpu = asyncio.Lock()
 
     async def respond(self, kind, digests, blob_seconds):
         self.requests.append((kind, digests))
+        if kind == "keep" and self.fetch_failure:
+            yield KeepResponse(*self.member[:3], reason=self.fetch_failure)
+            return
         work = asyncio.create_task(self._store(digests, blob_seconds))
         try:
             while not (await asyncio.wait([work], timeout=TICK_SECONDS))[0]:

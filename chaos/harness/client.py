@@ -18,6 +18,7 @@ from chaos.harness.images import ManifestBytes
 REQUEST_TIMEOUT_SECONDS = 20.0
 # Without an explicit context, httpx loads all of the system's CA certificates for every client.
 NO_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+_UNREACHABLE_BLOB = "no reachable member has the blob"
 
 
 class RequestIndeterminate(Exception):
@@ -69,7 +70,8 @@ class RecordingClient:
 
         Raises:
             RequestIndeterminate: there was no response, or the status was an unexpected 5xx.
-            RequestRejected: the status was 507 while disk faults were being injected.
+            RequestRejected: the status was 507 while disk faults were being injected, or a manifest needs a blob whose
+                only copy is in a region that is down.
             UnexpectedResponse: the status was unexpected and below 500.
         """
         try:
@@ -87,6 +89,8 @@ class RecordingClient:
         if response.status_code == 503 and self._expects_failures:
             self.failed_requests += 1
             raise RequestIndeterminate
+        if response.status_code == 503 and self.has_region_outage and _UNREACHABLE_BLOB in response.text:
+            raise RequestRejected
         self.history.unexpected_responses.append(f"{request}: {response.status_code} {response.text[:300]}")
         raise RequestIndeterminate if response.status_code >= 500 else UnexpectedResponse
 

@@ -101,7 +101,8 @@ async def test_backlog_takes_one_request_for_each_full_batch(store: FilesystemSt
 async def test_batches_are_pipelined_within_the_limit_and_projects_take_turns(store: FilesystemStore) -> None:
     source = BatchingSource()
     source.open_batches.clear()
-    copies = [*source.copies(200, 16 * 1024, "flood"), *source.copies(1, 16 * 1024, "quiet")]
+    size_bytes = FIRST_BYTES // 4 // MAX_BATCH_BLOBS  # Several batches fit, in whatever order they reach the link.
+    copies = [*source.copies(6 * MAX_BATCH_BLOBS, size_bytes, "flood"), *source.copies(1, size_bytes, "quiet")]
     async with batching_fetcher(store, source) as (fetcher, _):
         fetcher.enqueue(copies)
         assert copies[-1].digest in fetcher._batches.digests

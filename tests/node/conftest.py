@@ -7,6 +7,7 @@ is safe because a blob left by another test does not belong to any repository.
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from starlette import routing
 from consensus.model import parts
 from node.storage.filesystem import FilesystemStore
 from replication.fetch import scheduler, transfer
+from replication.peers import client
 from tests.support.access import SecuredNode, secured_node
 from tests.support.gateway.cluster import InProcessCluster
 from tests.support.gateway.node import STORE_ID, InProcessNode, in_process_node
@@ -94,8 +96,9 @@ def shared_stores(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def cluster(shared_stores: Path, tmp_path: Path) -> Iterator[InProcessCluster]:
-    """An in-process cluster that has no members yet."""
+def cluster(shared_stores: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[InProcessCluster]:
+    """An in-process cluster that has no members yet. It has no proxies, so the kernel measures its distances."""
+    monkeypatch.setattr(client, "PROXIED_SECONDS", math.inf)
     cluster = InProcessCluster(tmp_path / "nodes", CertificateAuthority(tmp_path / "ca"), shared_stores)
     yield cluster
     for endpoint in cluster.endpoints.values():

@@ -260,4 +260,4 @@ def test_missing_inventory_has_no_locations(tmp_path: Path) -> None:
     with pytest.raises(sqlite.Error):
         InventoryReader(tmp_path / "none.sqlite")
     assert advertised_locations(tmp_path / "none.sqlite", digest(1)) == ()
-    assert pages.EmptyCacheIndex().locations(digest(1)) == ()
+    assert pages.CacheIndex().locations(digest(1)) == ()

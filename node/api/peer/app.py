@@ -31,6 +31,7 @@ from replication.peers.directory import PeerIdentity
 from replication.peers.inventory import INVENTORY_PATH, LONG_POLL_SECONDS
 from replication.peers.messages import BLOB_BATCH_PATH, CHUNK_LIST_PATH
 
+_BLOBS_PREFIX = f"{BLOBS_PATH}/".encode()
 _NUMBER = re.compile(r"[0-9]{1,18}", re.ASCII)
 _MSGPACK_CONTENT_TYPE: Header = (b"content-type", b"application/msgpack")
 
@@ -80,7 +81,6 @@ def create_peer_app(
         INVENTORY_PATH.encode(): Route("inventory", {"GET": Endpoint(None, get_inventory)}),
         BLOB_BATCH_PATH.encode(): BLOB_BATCH,
         CHUNK_LIST_PATH.encode(): ChunkLists().route,
-        f"{BLOBS_PATH}/".encode(): PEER_BLOB,
         **extra_routes,
     }
     member_access = AccessControl(NoAuthentication(UNRESTRICTED))  # The listener accepts only members' certificates.
@@ -102,6 +102,8 @@ def _match(exact: Mapping[bytes, Route], path: bytes) -> RouteMatch:
     parent, _, last = path.rpartition(b"/")
     if parent + b"/" in exact:
         return RouteMatch(exact[parent + b"/"], None, (last.decode("latin-1"),))
+    if path.startswith(_BLOBS_PREFIX):
+        return RouteMatch(PEER_BLOB, None, (path.removeprefix(_BLOBS_PREFIX).decode("latin-1"),))
     matched = routes.match(path)
     if matched.route is not routes.UPLOAD:
         raise RouteUnknown("the peer API has no such endpoint")

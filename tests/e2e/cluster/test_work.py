@@ -17,6 +17,7 @@ from chaos.harness.cluster import ProcessCluster
 from chaos.harness.images import CONFIG, LAYER, build_manifest, descriptor_of, digest_of
 from consensus.model.names import Digest
 from consensus.state.read.view import StateReader
+from node.replicator.rpc import ReplicatorService
 from tests.support.nodes import running_cluster
 from tests.support.waiting import eventually
 from tests.support.work.counts import Work, counting, record_work
@@ -100,9 +101,11 @@ def assert_within_budget_of_copies(*members: Work) -> None:
     requests = Counter(call.detail for call in calls if call.kind == "request" and call.detail.startswith(for_copies))
     assert COUNTED <= requests["sent-batches"] <= requests.total() <= 3 * COUNTED, requests
 
-    # A gateway refreshes its round trips every 10 s, and waits for changes on behalf of the members' gossip.
+    # A gateway refreshes its round trips every 10 s, checks its health, and waits on behalf of the members' gossip.
     ipc = Counter(call.detail for call in calls if (call.process, call.kind) == ("gateway", "ipc"))
-    assert set(ipc) <= {"Propose", "NextProgress", "Sync", "Report", "UntilInventoryChanged"}
+    to_replicator = {name.title().replace("_", "") for name in vars(ReplicatorService)}
+    assert {"FetchCopies", "Subscribe"} < to_replicator
+    assert to_replicator & set(ipc) <= {"Report", "Status", "UntilInventoryChanged"}
     assert ipc["Report"] < COUNTED / 2
 
     receivers = Counter((call.process, call.kind) for work in members[1:] for call in work.calls)

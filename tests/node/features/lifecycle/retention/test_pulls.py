@@ -142,7 +142,6 @@ async def test_unreadable_pulls_stop_only_last_pull_rules(repo: Repo, monkeypatc
     await repo.images("app", "ci-1", "ci-2")
     await repo.api.apply(policy("a", tags=["app"], keep_pulled_within="1s"), policy("b", tags=["ci-*"], keep_last=1))
     advance_wall_clock(monkeypatch, 10)
-    (repo.api.node.directory / RC2_PULLS_FILE).unlink()
     (repo.api.node.directory / RC2_PULLS_FILE).write_bytes(b"corrupt" * 1000)
     record(repo, repo.pushed[0])  # A gateway keeps serving.
     assert (await repo.decisions())["app"] == "keep: waiting for the pulls of region eu"

@@ -75,7 +75,9 @@ def pull_from_second_region(server: RunningServer, round_number: int) -> LoadRes
     with closing(load.connect(_addresses(server)[1])) as connection:
         started = clock.monotonic()
         load.download(connection, LARGE_REPOSITORY, blob)
-    return LoadResult(1, LARGE_BYTES, clock.monotonic() - started)
+    seconds = clock.monotonic() - started
+    _wait_until_quiet(server)  # A fetched blob is hashed and stored after its readers have finished.
+    return LoadResult(1, LARGE_BYTES, seconds)
 
 
 def _large_blob(round_number: int) -> SyntheticBlob:

@@ -31,6 +31,7 @@ from consensus.etcd.peers import MemberLinks
 from consensus.log.port import Entry, LeaderProof, LogStatus, Transition
 from consensus.log.wal import DEFAULT_SEGMENT_BYTES, Wal
 from consensus.model.members import EtcdTarget, Member, Membership
+from consensus.raft.attachments import Attachments
 from consensus.raft.engine import MAX_TRANSITIONS, MembersCallback, RaftLog
 from consensus.raft.identity import Fingerprint, RaftIdentity
 from consensus.raft.storage import to_entry
@@ -98,6 +99,7 @@ class ClusterLog:
     def __init__(
         self, settings: ClusterLogSettings, transport: Transport, applied: int, membership: Membership | None
     ) -> None:
+        self.attachments = Attachments()
         self._settings = settings
         self._transport = transport
         self._loop = asyncio.get_running_loop()
@@ -364,6 +366,7 @@ class ClusterLog:
             identity=settings.identity,
             on_members=self._on_raft_members,
             segment_bytes=settings.segment_bytes,
+            attachments=self.attachments,
         )
         raft.follow_cluster_version(lambda: self._cluster_version())
         return raft

@@ -32,6 +32,7 @@ from consensus.state.read.rules.history_usage import HistoryUsage
 from consensus.system import clock, heartbeats
 from consensus.system.overload import OverloadDetector
 from consensus.system.tasks import first_error
+from consensus.system.ticks import next_tick
 from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 
 DEFAULT_KEEP_BYTES = 256 * 1024 * 1024
@@ -390,7 +391,7 @@ class Replica:
     async def _compact_tombstones(self) -> None:
         done = 0
         while True:
-            await asyncio.sleep(_COMPACT_INTERVAL_SECONDS)
+            await next_tick(_COMPACT_INTERVAL_SECONDS)
             while self._compact_upto > done:
                 upto = self._compact_upto
                 if not await self._in_thread(partial(self._state.compact_tombstones, upto)):

@@ -24,6 +24,7 @@ REPOSITORY_ATTACHMENTS_VERSION = 21  # From this version on, a deleted repositor
 CACHED_BLOCKS_VERSION = 21  # From this version on, a cache asks whether its upstream has blocked a digest.
 HANDOVER_VERSION = 21  # From this version on, a leaving member hands over its pulls and audit records.
 BATCHED_COPIES_VERSION = 21  # From this version on, small blobs are sent in batches, and a manifest records its copies.
+ATTACHED_RENEWALS_VERSION = 21  # From this version on, the heartbeats of an idle log carry the renewals of leases.
 LARGE_VEX_VERSION = 21  # From this version on, a VexSource can have more than 500,000 characters.
 
 CONVERTIBLE_CLUSTER_VERSION = 11  # The version of 1.0.0rc1, whose data `meridian admin convert` takes.

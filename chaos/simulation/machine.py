@@ -162,7 +162,14 @@ class Machine:
         if self.member is None:
             return LogStatus(0, None, is_leader=False, first_index=1, commit=0)
         core = self.member.core
-        return LogStatus(core.term, core.leader, core.is_leader, core.storage.first_index, core.commit)
+        return LogStatus(
+            core.term,
+            core.leader,
+            core.is_leader,
+            core.storage.first_index,
+            core.commit,
+            heartbeat_at=core.last_round_at,
+        )
 
     @property
     def leader_proof(self) -> LeaderProof | None:

@@ -1,8 +1,8 @@
 """Read leases, which let a node serve linearizable reads without contacting other nodes.
 
-`grantor`, `holder`, `read_rules` and `slow_members` make the decisions and do no I/O. `ticker` calls them in
-the right order, `service` does its I/O, `streams` carries the messages, and `shared_status` shares the result with the
-node's gateways.
+`grantor`, `holder`, `renewals`, `read_rules` and `slow_members` make the decisions and do no I/O. `ticker` calls them
+in the right order, `service` does its I/O, `streams` carries the messages, and `shared_status` shares the result with
+the node's gateways.
 
 Terms:
 

@@ -131,8 +131,9 @@ class LeaseHolder:
             return
 
         requested_at, applied, was_release = pending
-        self.round_trip = min(now - requested_at, self._duration)  # The machine may have been suspended for days.
-        self.distance.on_round_trip(now, self.round_trip)
+        if not grant.is_attached:  # Otherwise most of the time was the wait for a heartbeat.
+            self.round_trip = min(now - requested_at, self._duration)  # The machine may have been suspended for days.
+            self.distance.on_round_trip(now, self.round_trip)
         if was_release:
             self.is_releasing = False
 

@@ -37,6 +37,7 @@ class LeaseRequest:
         is_distant: The node would request a lease if it were nearer to the leader.
         is_fit_to_lead: False if the node would give up the leadership again, for example because it is drained.
         connectivity: The node's links, or None if it reaches no quorum.
+        is_attached: The request only renews a lease, and travels with a heartbeat of the log.
     """
 
     node: _Text
@@ -51,6 +52,7 @@ class LeaseRequest:
     is_distant: bool = False
     is_fit_to_lead: bool = True
     connectivity: Connectivity | None = None
+    is_attached: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +65,7 @@ class LeaseGrant:
         reason: The human-readable reason for a denial.
         must_release: The node must release its current lease immediately (`LeaseHolder.release`).
         others_applied: The same as in `StableIndex`.
+        is_attached: The same as in `LeaseRequest`.
     """
 
     term: _Count
@@ -74,6 +77,7 @@ class LeaseGrant:
     reason: _Text = ""
     must_release: bool = False
     others_applied: _Count = 0
+    is_attached: bool = False
 
 
 @dataclass(frozen=True, slots=True)

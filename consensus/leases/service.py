@@ -21,16 +21,19 @@ from consensus.errors import InvalidMessage, LogError, LogUnavailable, MemberHal
 from consensus.leases.grantor import MemberLeaseStatus
 from consensus.leases.last_confirmed import LastConfirmedFile
 from consensus.leases.messages import LeaseGrant, LeaseRequest, StableIndex, decode, encode
+from consensus.leases.renewals import REQUEST_INTERVAL_SECONDS
 from consensus.leases.shared_status import LeaseStatus, LeaseStatusWriter
 from consensus.leases.streams import LeaseClient, LeaseRequestInbox, LeaseServer
-from consensus.leases.ticker import REQUEST_INTERVAL_SECONDS, LeaseTicker, TickerIo
+from consensus.leases.ticker import LeaseTicker, TickerIo
 from consensus.log.port import LeaderProof, Leadership, LogStatus, Transition
 from consensus.proposer import Proposer
+from consensus.raft.attachments import Attachments
 from consensus.replica import Replica
 from consensus.state.commands.cluster import AddLeaseHolder, RemoveLeaseHolder
 from consensus.system import clock
 from consensus.system.overload import OverloadDetector
 from consensus.system.tasks import first_error
+from consensus.system.ticks import next_tick
 from consensus.transport.connectivity import RoundTrips
 from consensus.transport.faults import CUT
 from consensus.transport.inbound import PeerAuthenticator
@@ -90,6 +93,7 @@ class GrantorLog(Leadership, Protocol):
     """The operations that the lease service needs from the log."""
 
     transitions: deque[Transition]  # The lease service adds the expiries of leases to those of the log.
+    attachments: Attachments
 
     @property
     def status(self) -> LogStatus:
@@ -160,6 +164,7 @@ class LeaseService:
         )
         self._holder = self._ticker.holder
         self._client = LeaseClient(connect, self._on_grantor_message, self._ticker.request_now, authenticator.own_ids)
+        log.attachments.on_received = self._on_attachment
 
     def handler(self) -> grpc.GenericRpcHandler[bytes, bytes]:
         """Return the gRPC handler through which other members request leases from this node."""
@@ -182,6 +187,12 @@ class LeaseService:
         Otherwise it never resolves.
         """
         return asyncio.shield(self._failed)
+
+    @property
+    def lease_age_seconds(self) -> float:
+        """The time since the confirmation on which this node's lease rests, or infinity if it has no lease."""
+        now = clock.boottime()
+        return now - self._holder.last_confirmed_at if self._holder.has_lease(now) else float("inf")
 
     async def stable_at(self, index: int) -> None:
         """Wait until the stable index reaches `index`."""
@@ -289,10 +300,16 @@ class LeaseService:
         self._client.set_leader(None if leader and self._authenticator.link_delay(leader) == CUT else leader)
 
     def _send_request(self, leader: str, request: LeaseRequest) -> None:
-        self._send(leader, partial(self._client.send, encode(request)))
+        if request.is_attached:
+            self._log.attachments.put(leader, encode(request))
+        else:
+            self._send(leader, partial(self._client.send, encode(request)))
 
     def _send_to_holder(self, member: str, message: LeaseGrant | StableIndex) -> None:
-        self._send(member, partial(self._server.send, member, encode(message)))
+        if isinstance(message, LeaseGrant) and message.is_attached:
+            self._log.attachments.put(member, encode(message))
+        else:
+            self._send(member, partial(self._server.send, member, encode(message)))
 
     def _send(self, member: str, send: Callable[[], None]) -> None:
         """Send a message, unless a drill delays or drops it. The protocol tolerates loss and reordering."""
@@ -346,6 +363,14 @@ class LeaseService:
             raise InvalidMessage("expected a lease grant or a stable index from the leader")
         self._ticker.on_grantor_message(message)
 
+    def _on_attachment(self, member: str, data: bytes) -> None:
+        status = self._log.status
+        with suppress(InvalidMessage):  # The leader has changed. The request is repeated on the stream.
+            if status.is_leader and member in self._authenticator.peers:
+                self._inbox.put(member, data)
+            elif member == status.leader:
+                self._on_grantor_message(member, data)
+
     def _wake_threadsafe(self) -> None:
         with suppress(RuntimeError):  # A closed event loop has no tick loop left to wake.
             self._loop.call_soon_threadsafe(self._tick_loop.wake)
@@ -368,7 +393,7 @@ class LeaseService:
         saved_at = self._holder.last_confirmed_at
         warned = False
         while True:
-            await asyncio.sleep(SAVE_INTERVAL_SECONDS)
+            await next_tick(SAVE_INTERVAL_SECONDS)
             confirmed_at = self._holder.last_confirmed_at
             confirmed_index = self._holder.confirmed_index
             if confirmed_at == saved_at:

@@ -66,7 +66,7 @@ STREAM = "Stream"
 MAX_MESSAGE_BYTES = 4096
 MAX_QUEUED_MESSAGES = 64  # Per member.
 CONNECT_TIMEOUT_SECONDS = 5.0  # DNS, TCP, TLS and the call take four round trips of up to a second.
-IDLE_TIMEOUT_SECONDS = 2.0  # The stream is reopened after this long without a message from the leader.
+REPLY_TIMEOUT_SECONDS = 1.5  # The stream is reopened if the leader sends nothing for this long after a request.
 MIN_BACKOFF_SECONDS = 0.05
 MAX_BACKOFF_SECONDS = 1.0
 
@@ -120,6 +120,8 @@ class LeaseClient:
         """
         self._message = message
         self._message_ready.set()
+        if self._timeout is not None and self._timeout.when() is None:
+            self._timeout.reschedule(asyncio.get_running_loop().time() + REPLY_TIMEOUT_SECONDS)
 
     async def run(self) -> None:
         """Keep a stream to the leader open until cancelled, reconnecting with exponential back-off."""
@@ -148,6 +150,7 @@ class LeaseClient:
                 await call.initial_metadata()
                 connected = not call.done()
                 if connected:  # If the call has already failed, reading from it raises the reason.
+                    self._clear_timeout()
                     self._on_connected()
                 await self._run_stream(leader, call)
         except TimeoutError:
@@ -166,12 +169,11 @@ class LeaseClient:
     async def _run_stream(self, leader: str, call: grpc.aio.StreamStreamCall[bytes, bytes]) -> None:
         writer = asyncio.create_task(self._write(call), name="lease-stream")
         try:
-            self._reset_idle_timeout()
             while True:
                 message = await call.read()
                 if not isinstance(message, bytes):
                     raise StreamRejected.bad_frame("the leader closed the lease stream")
-                self._reset_idle_timeout()
+                self._clear_timeout()
                 self._on_message(leader, message)
         finally:
             writer.cancel()
@@ -185,10 +187,10 @@ class LeaseClient:
             self._message_ready.clear()
             await call.write(self._message or b"")
 
-    def _reset_idle_timeout(self) -> None:
+    def _clear_timeout(self) -> None:
         assert self._timeout is not None
         if not self._leader_changed.is_set():
-            self._timeout.reschedule(asyncio.get_running_loop().time() + IDLE_TIMEOUT_SECONDS)
+            self._timeout.reschedule(None)
 
     def _log_error(self, leader: str, status: str, detail: str) -> None:
         self._throttled_log.warning("lease_stream_closed", status, peer=leader, status=status, detail=detail)

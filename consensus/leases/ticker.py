@@ -14,10 +14,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Protocol
 
-from consensus.leases import LEASE_SECONDS, NEVER, read_rules
+from consensus.leases import NEVER, read_rules
 from consensus.leases.grantor import Grantor, Roster
 from consensus.leases.holder import LeaseHolder
 from consensus.leases.messages import LeaseGrant, LeaseRequest, RenewalFilter, StableIndex
+from consensus.leases.renewals import REQUEST_INTERVAL_SECONDS, RenewalSchedule
 from consensus.leases.shared_status import LeaseStatus
 from consensus.leases.slow_members import DISTANT_REASON, Penalty
 from consensus.log.port import LeaderProof, LogStatus
@@ -26,7 +27,6 @@ from consensus.state.commands.cluster import AddLeaseHolder, RemoveLeaseHolder
 from consensus.system.overload import batch_seconds
 from consensus.transport.connectivity import Connectivity, RoundTrips, measure_connectivity
 
-REQUEST_INTERVAL_SECONDS = LEASE_SECONDS / 6
 REPORT_INTERVAL_SECONDS = 0.002  # The minimum time between two requests that report a new applied index.
 RENEW_INTERVAL_SECONDS = 0.2  # The minimum time between two grants that only extend a lease.
 
@@ -119,6 +119,7 @@ class LeaseTicker:
         self._lease_status: LeaseStatus | None = None
         self._published: dict[str, tuple[int, int]] = {}  # The last (term, others_applied) published to each member.
         self._renewals = RenewalFilter(RENEW_INTERVAL_SECONDS)
+        self._schedule = RenewalSchedule()
         self._next_publication_at = 0.0
         self._next_request_at = 0.0
         self._last_request: tuple[float, int] = (0.0, 0)  # (time, applied index) of the last request.
@@ -157,6 +158,7 @@ class LeaseTicker:
     def request_now(self) -> None:
         """Send a lease request in the next tick."""
         self._next_request_at = 0.0
+        self._schedule.use_stream()
         self._io.wake()
 
     # Ticks
@@ -177,7 +179,7 @@ class LeaseTicker:
         self.holder.is_eligible = local_member is None or local_member.lease
         leader = None if status.is_leader else status.leader
         self._io.set_leader(leader)
-        request = self._next_request(now, state, status.term)
+        request = self._next_request(now, state, status)
         self._write_status(now, state)
         self._run_grantor(now, state, request)
         if request is not None and self.grantor is None:
@@ -197,7 +199,7 @@ class LeaseTicker:
             return 0.0
         return batch_seconds(len(membership.members) - 1)
 
-    def _next_request(self, now: float, state: AppliedState, term: int) -> LeaseRequest | None:
+    def _next_request(self, now: float, state: AppliedState, status: LogStatus) -> LeaseRequest | None:
         """Return the next lease request, or None if none is due. A new applied index makes one due sooner."""
         requested_at, reported = self._last_request
         if state.applied > reported:
@@ -206,13 +208,16 @@ class LeaseTicker:
         if now < self._next_request_at:
             return None
         self._last_request = (now, state.applied)
-        self._next_request_at = now + REQUEST_INTERVAL_SECONDS
+        heartbeat_at = status.heartbeat_at if self.holder.has_lease(now) and not status.is_leader else None
+        self._next_request_at = self._schedule.next_request_at(now, heartbeat_at)
         self._measure_links(now, state)
+        request = self.holder.next_request(now, state.applied, status.term)
         return replace(
-            self.holder.next_request(now, state.applied, term),
+            request,
             is_overloaded=self._io.is_overloaded(now),
             is_fit_to_lead=self.is_fit_to_lead,
             connectivity=self._connectivity,
+            is_attached=self._schedule.should_attach(now, request, heartbeat_at),
         )
 
     def _measure_links(self, now: float, state: AppliedState) -> None:
@@ -264,7 +269,8 @@ class LeaseTicker:
         if request.node == self._local_name:
             self._deliver_to_holder(now, grant)
         elif self._renewals.should_send(now, request, grant):
-            self._io.send_to_holder(request.node, grant)
+            is_attached = request.is_attached and grant.lease_seconds is not None
+            self._io.send_to_holder(request.node, replace(grant, is_attached=is_attached))
 
         membership = self._replica.applied_state.membership
         is_eligible = membership is None or any(
@@ -307,6 +313,7 @@ class LeaseTicker:
             self.holder.on_stable_index(now, message)
             return
         self.holder.on_grant(now, message)
+        self._schedule.on_grant(now, message)
         fallback = DISTANT_REASON if self.holder.distance.is_distant else "no leader has renewed the lease"
         self.reason = message.reason or fallback
         if self.holder.is_releasing:

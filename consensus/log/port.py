@@ -9,13 +9,14 @@ Indexes increase but need not be consecutive, so callers must not assume that i 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal, Protocol
 
 import msgspec
 
 from consensus.model.members import Membership
 
+IDLE_HEARTBEAT_SECONDS = 0.3  # A read lease is shorter by the age of the last heartbeat.
 MAX_PAYLOAD_BYTES = 4 * 1024 * 1024
 MAX_BATCH_ENTRIES = 1000
 MAX_BATCH_BYTES = 4 * 1024 * 1024
@@ -76,6 +77,8 @@ class LogStatus:
         members, voters: The number of members, and of voters among them, in the newest membership in this node's log.
         tolerated_failures: On the leader, the number of responding voters that could fail. Otherwise 0.
         problem: The reason why this node cannot use a service that the engine needs, or "".
+        heartbeat_at: When this node last sent or got a heartbeat of the leader (CLOCK_BOOTTIME), or None if the log
+            has no heartbeats that can carry attachments. While it is idle, they are IDLE_HEARTBEAT_SECONDS apart.
     """
 
     term: int
@@ -89,6 +92,7 @@ class LogStatus:
     voters: int = 1
     tolerated_failures: int = 0
     problem: str = ""
+    heartbeat_at: float | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from consensus.log.port import IDLE_HEARTBEAT_SECONDS
 from consensus.model.members import Member, Membership, histories_conflict
 from consensus.raft.identity import Position, RaftIdentity
 from consensus.raft.messages import Alive, HelloMessage, Join, RaftMessage
@@ -47,6 +48,11 @@ class RaftTiming:
         """
         minimum = max(1.0, min(10 * seconds, 2.0 + 2 * seconds))
         return cls(max(0.1, min(0.2, seconds)), minimum, 2 * minimum)
+
+    @property
+    def idle_heartbeat(self) -> float:
+        """The heartbeat interval while all entries are committed and a majority responds to each round in time."""
+        return max(self.heartbeat, min(IDLE_HEARTBEAT_SECONDS, 0.3 * self.election_min))
 
     @property
     def check_quorum_timeout(self) -> float:

@@ -21,7 +21,7 @@ from consensus.raft.messages import Alive, Hello, HelloMessage, Join
 from consensus.raft.pysyncobj_pin import Node, now
 from consensus.version import MAX_CLUSTER_VERSION
 
-HELLO_SECONDS = 2.0
+HELLO_SECONDS = 5.0
 JOINING_HELLO_SECONDS = 0.25  # The interval on a node that is not a member yet.
 EXPIRY_SECONDS = 3 * HELLO_SECONDS
 
@@ -74,7 +74,9 @@ class Discovery(RaftBase):
             self._send_hello(peer)
 
     def next_deadline(self) -> float:
-        """Add the time of the next hello."""
+        """Add the time of a joining node's next hello. A member sends its own together with other messages."""
+        if self.local_member:
+            return super().next_deadline()
         return min(super().next_deadline(), self._next_hello_at)
 
     def send_hellos(self) -> None:

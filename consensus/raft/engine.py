@@ -20,10 +20,19 @@ from pathlib import Path
 from typing import Self
 
 from consensus.errors import InvalidCommand, LogError, LogUnavailable, MemberHalted
-from consensus.log.port import MAX_PAYLOAD_BYTES, Entry, LeaderProof, LogStatus, Transition, leader_transitions
+from consensus.log.port import (
+    IDLE_HEARTBEAT_SECONDS,
+    MAX_PAYLOAD_BYTES,
+    Entry,
+    LeaderProof,
+    LogStatus,
+    Transition,
+    leader_transitions,
+)
 from consensus.log.tail_cache import OVERHEAD_BYTES, TailCache
 from consensus.log.wal import DEFAULT_SEGMENT_BYTES
 from consensus.model.members import Member, Membership
+from consensus.raft.attachments import Attachments, attachment_of
 from consensus.raft.core import RaftCore, RaftTiming
 from consensus.raft.identity import Fingerprint, Position, RaftIdentity
 from consensus.raft.inbox import RaftInbox
@@ -32,12 +41,15 @@ from consensus.raft.pysyncobj_pin import now
 from consensus.raft.status import LeadershipState, MemberCounts, count_members, describe_joining, leadership_state
 from consensus.raft.storage import RaftStorage, to_entry
 from consensus.system import clock, entropy, heartbeats, overload
+from consensus.system.ticks import seconds_to_tick
 from consensus.transport.port import Transport
+from consensus.version import ATTACHED_RENEWALS_VERSION
 
 MAX_PENDING_BYTES = 64 * 1024 * 1024
 MAX_TRANSITIONS = 32
 
-_MAX_SLEEP_SECONDS = 0.25  # A pause of the machine goes unnoticed for as long as the Raft thread planned to sleep.
+# A pause of the machine goes unnoticed for as long as the Raft thread planned to sleep.
+_MAX_SLEEP_SECONDS = IDLE_HEARTBEAT_SECONDS + 0.05
 _MOVE_LEADER_RETRY_SECONDS = 0.1  # The interval between repeated requests for a leadership transfer.
 _TIMING_UPDATE_SECONDS = 1.0
 _BATCH_WINDOW_DIVISOR = 20  # The batching window is the round-trip time to the nearest member, divided by this.
@@ -66,8 +78,14 @@ class RaftLog:
     """
 
     def __init__(
-        self, node: RaftNode, transport: Transport, fingerprint: Fingerprint, on_members: MembersCallback
+        self,
+        node: RaftNode,
+        transport: Transport,
+        fingerprint: Fingerprint,
+        on_members: MembersCallback,
+        attachments: Attachments,
     ) -> None:
+        self.attachments = attachments
         self.halted: MemberHalted | None = None
         self.transitions: deque[Transition] = deque(maxlen=MAX_TRANSITIONS)
         self._followed: tuple[int, str | None] = (0, None)  # (term, leader). Used on the Raft thread.
@@ -116,6 +134,7 @@ class RaftLog:
         membership: Membership | None = None,
         on_members: MembersCallback = lambda links, membership: None,
         segment_bytes: int = DEFAULT_SEGMENT_BYTES,
+        attachments: Attachments | None = None,
     ) -> Self:
         """Open or create this member's log in `directory`, and start the transport and the Raft thread.
 
@@ -130,6 +149,7 @@ class RaftLog:
             LogFull: the disk is full.
             LogUnavailable: another process holds the log's lock, or the disk failed.
         """
+        attachments = attachments or Attachments()
         fingerprint = Fingerprint(directory)
         positions = fingerprint.check()
         storage = RaftStorage.open(directory, applied, membership=membership, segment_bytes=segment_bytes)
@@ -138,7 +158,7 @@ class RaftLog:
                 local_name,
                 peers,
                 storage,
-                transport.send,
+                partial(attachments.send, transport.send),
                 timing=RaftTiming(),
                 random_fraction=entropy.fraction,
                 applied=applied,
@@ -146,28 +166,20 @@ class RaftLog:
             )
             core.positions = positions
             fingerprint.renew(positions)
-            return cls._start(core, transport, fingerprint, on_members)
+            first_request_id = int.from_bytes(entropy.token_bytes(6), "big")
+            node = RaftNode(core, lambda commit: log._publish_commit(commit), first_request_id=first_request_id)
+            log = cls(node, transport, fingerprint, on_members, attachments)
+            log._start()
         except BaseException:
             storage.wal.close()
             raise
-
-    @classmethod
-    def _start(
-        cls, core: RaftCore, transport: Transport, fingerprint: Fingerprint, on_members: MembersCallback
-    ) -> Self:
-        commit_callbacks: list[Callable[[int], None]] = []
-        node = RaftNode(
-            core,
-            lambda commit: commit_callbacks[0](commit),
-            first_request_id=int.from_bytes(entropy.token_bytes(6), "big"),
-        )
-        log = cls(node, transport, fingerprint, on_members)
-        commit_callbacks.append(log._publish_commit)
-        log._publish_members()
-        transport.start(log._inbox.put, log._on_link_change)
-        log._thread.start()
-        log._fingerprint_task = asyncio.create_task(log._renew_fingerprint_loop(), name="fingerprint")
         return log
+
+    def _start(self) -> None:
+        self._publish_members()
+        self._transport.start(self._inbox.put, self._on_link_change)
+        self._thread.start()
+        self._fingerprint_task = asyncio.create_task(self._renew_fingerprint_loop(), name="fingerprint")
 
     def follow_cluster_version(self, cluster_version: Callable[[], int]) -> None:
         """Provide the cluster version of the state, on which adding members depends. It is called on any thread."""
@@ -223,7 +235,7 @@ class RaftLog:
         while (leader := self._node.core.snapshot_source) is None:
             self._check_usable()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_SNAPSHOT_CHECK_SECONDS):
+                async with asyncio.timeout(seconds_to_tick(_SNAPSHOT_CHECK_SECONDS)):
                     await self._wait_for_change(self._watchers)
         return leader
 
@@ -299,6 +311,7 @@ class RaftLog:
             members=members,
             voters=voters,
             tolerated_failures=tolerated_failures,
+            heartbeat_at=core.last_round_at if core.cluster_version() >= ATTACHED_RENEWALS_VERSION else None,
         )
 
     async def close(self) -> None:
@@ -335,7 +348,7 @@ class RaftLog:
                 await asyncio.sleep(_FINGERPRINT_SECONDS)
                 continue
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_POSITIONS_SECONDS):
+                async with asyncio.timeout(seconds_to_tick(_POSITIONS_SECONDS)):
                     await self._wait_for_change(self._watchers)
 
     async def _renew_fingerprint(self) -> None:
@@ -353,10 +366,7 @@ class RaftLog:
         self._check_usable()
         future: asyncio.Future[int] = self._loop.create_future()
 
-        def done(result: int | LogError) -> None:
-            with contextlib.suppress(RuntimeError):  # A closed event loop has no waiters left to notify.
-                self._loop.call_soon_threadsafe(_complete_future, future, result)
-
+        done = partial(self._call_on_loop, _complete_future, future)
         with self._operations_lock:
             self._operations.append(lambda: operation(done))
         self._wake.set()
@@ -424,11 +434,13 @@ class RaftLog:
         if gap_seconds > _PAUSE_THRESHOLD_SECONDS:
             self._node.core.on_pause(gap_seconds)
 
+        messages = []
         if self._node.has_work:
             self._wake.set()  # While the node has a backlog, messages stay in the bounded inbox for a later step.
         else:
-            for peer, message in self._inbox.take():
-                self._node.receive(peer, message)
+            messages = self._inbox.take()
+        for peer, message in messages:
+            self._node.receive(peer, message)
         for operation in self._take_operations():
             operation()
 
@@ -437,6 +449,13 @@ class RaftLog:
         self._publish_members()
         self._publish_transitions()
         self._publish_leadership()
+        for peer, message in messages:
+            if data := attachment_of(self._node.core, peer, message):
+                self._call_on_loop(self.attachments.on_received, peer, data)
+
+    def _call_on_loop[*Ts](self, callback: Callable[[*Ts], object], *arguments: *Ts) -> None:
+        with contextlib.suppress(RuntimeError):  # A closed event loop has no waiters left to notify.
+            self._loop.call_soon_threadsafe(callback, *arguments)
 
     def _wait_for_work(self) -> float:
         """Wait until there is input or the next step is due. Return the seconds slept, up to the planned duration.
@@ -479,8 +498,7 @@ class RaftLog:
             self._publish_members()
         entries = storage.recent(self._published_commit + 1, commit + 1)
         self._published_commit = commit
-        with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._on_commit, commit, entries, failure)
+        self._call_on_loop(self._on_commit, commit, entries, failure)
 
     def _publish_members(self) -> None:
         core = self._node.core
@@ -496,17 +514,13 @@ class RaftLog:
         if (term, leader) != (old_term, old_leader):
             self._followed = (term, leader)
             changes = leader_transitions(clock.wall_ms(), old_leader, leader)
-            with contextlib.suppress(RuntimeError):
-                self._loop.call_soon_threadsafe(self.transitions.extend, changes)
+            self._call_on_loop(self.transitions.extend, changes)
 
     def _publish_leadership(self) -> None:
         state = leadership_state(self._node.core)
         if state != self._published_leadership:
             self._published_leadership = state
-            with contextlib.suppress(RuntimeError):
-                self._loop.call_soon_threadsafe(
-                    partial(self._on_leadership_change, state.proof, quorum=state.has_quorum)
-                )
+            self._call_on_loop(partial(self._on_leadership_change, state.proof, quorum=state.has_quorum))
 
     def _compact(self, upto: int, keep_bytes: int) -> None:
         storage = self._node.core.storage

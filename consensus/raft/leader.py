@@ -267,7 +267,8 @@ class Leader(RaftBase):
 
     def start_round(self) -> None:
         """Send AppendEntries to the followers. Unlike `broadcast`, this does not check that this member leads."""
-        self.next_heartbeat_at = now() + self._timing.heartbeat
+        is_idle = self._confirmed_round == self.round and self.commit == self.storage.last_index
+        self.next_heartbeat_at = now() + (self._timing.idle_heartbeat if is_idle else self._timing.heartbeat)
         self.round += 1
         started_at = self._boottime()  # This precedes the first message.
         self.last_round_at = started_at

@@ -18,11 +18,12 @@ MAX_DELAY_SECONDS = 20.0  # Add this to a timeout in real time that runs within 
 
 
 @asynccontextmanager
-async def timeout_in_steps(seconds: float) -> AsyncIterator[None]:
+async def timeout_in_steps(seconds: float, *, after_seconds: float = 0.0) -> AsyncIterator[None]:
     """Like `asyncio.timeout`, but count only the time in which this process could have received an answer.
 
     The timeout is divided into steps. A delay of the event loop or a pause of the machine uses up only one step,
-    however long it is, so the process still has time to read a message that arrived meanwhile.
+    however long it is, so the process still has time to read a message that arrived meanwhile. The steps begin
+    after `after_seconds` of real time, for an answer that is not due sooner.
     """
     loop = asyncio.get_running_loop()
     steps = max(MIN_STEPS, math.ceil(seconds / MAX_STEP_SECONDS))
@@ -37,7 +38,7 @@ async def timeout_in_steps(seconds: float) -> AsyncIterator[None]:
             timeout.reschedule(0)
 
     async with asyncio.timeout(None) as timeout:
-        timer = loop.call_later(step_seconds, step, steps - 1)
+        timer = loop.call_later(after_seconds + step_seconds, step, steps - 1)
         try:
             yield
         finally:

@@ -27,7 +27,7 @@ from consensus.transport.faults import LinkDelay, no_delay
 from consensus.transport.frames import encode
 from consensus.transport.handshake import dns_name
 from consensus.transport.inbound import MAX_STREAMS_PER_PEER, InboundStreams, PeerAuthenticator
-from consensus.transport.outbound import DEAD_HEARTBEATS, LinkConfig, OutboundLink
+from consensus.transport.outbound import CALM_HEARTBEATS, DEAD_HEARTBEATS, LinkConfig, OutboundLink
 from consensus.transport.port import MAX_FRAME_BYTES, LinkCallback, Message, ReceiveCallback
 
 
@@ -59,8 +59,6 @@ MAX_CONNECTIONS = 8 * MAX_MEMBERS
 CLOSE_TIMEOUT_SECONDS = 1.5
 
 _NO_ADDRESS = "127.0.0.1:0"  # No connection to port 0 can succeed.
-_MAX_LINK_RECEIVE_BYTES = 1024  # An outbound link receives only heartbeat replies.
-_MAX_SERVICE_RECEIVE_BYTES = 4 * 1024 * 1024
 
 _COMMON_OPTIONS = [
     # A compressed frame could expand beyond every limit before this code sees it.
@@ -69,6 +67,9 @@ _COMMON_OPTIONS = [
 ]
 _SERVER_OPTIONS = [
     *_COMMON_OPTIONS,
+    # To size its windows, gRPC would answer messages with pings. This window carries 300 Mbit/s across the world.
+    ("grpc.http2.bdp_probe", 0),
+    ("grpc.http2.lookahead_bytes", 8 * 1024 * 1024),
     ("grpc.max_receive_message_length", MAX_FRAME_BYTES),
     ("grpc.max_send_message_length", MAX_FRAME_BYTES),
     ("grpc.so_reuseport", 0),  # Otherwise a second process on the same address would get half of the connections.
@@ -91,6 +92,10 @@ _CHANNEL_OPTIONS = [
     ("grpc.min_reconnect_backoff_ms", 5000),  # Despite its name, this is the time allowed for TCP and TLS to connect.
     ("grpc.max_reconnect_backoff_ms", 1000),
 ]
+_Options = Sequence[tuple[str, Any]]
+# An outbound link receives only heartbeat replies.
+_LINK_OPTIONS = [*_CHANNEL_OPTIONS, ("grpc.max_receive_message_length", 1024), ("grpc.http2.bdp_probe", 0)]
+_SERVICE_OPTIONS = [*_CHANNEL_OPTIONS, ("grpc.max_receive_message_length", 4 * 1024 * 1024)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,7 +195,7 @@ class GrpcTransport:
                 self._report_link_change(peer, up=False)
             self._addresses |= peers  # A call that is being set up may still need the address of a former peer.
             for peer in peers.keys() - links.keys():
-                open_channel = partial(self._open_channel, peer, _MAX_LINK_RECEIVE_BYTES)
+                open_channel = partial(self._open_channel, peer, _LINK_OPTIONS)
                 links[peer] = OutboundLink(self._link_config(peer, open_channel), self._report_link_change)
                 if self._started:
                     links[peer].start()
@@ -209,16 +214,17 @@ class GrpcTransport:
 
         If the address of `peer` is not known yet, calls on the channel fail.
         """
-        return self._open_channel(peer, _MAX_SERVICE_RECEIVE_BYTES)
+        return self._open_channel(peer, _SERVICE_OPTIONS)
 
     def async_channel(self, peer: str) -> grpc.aio.Channel:
         """Open a channel like `channel`, but for use on the running event loop."""
-        return grpc.aio.secure_channel(*self._channel_arguments(peer, _MAX_SERVICE_RECEIVE_BYTES))
+        return grpc.aio.secure_channel(*self._channel_arguments(peer, _SERVICE_OPTIONS))
 
     def round_trip_seconds(self, peer: str) -> float | None:
         """Return the smoothed round-trip time to `peer`, or None unless the links in both directions work."""
         link = self._links.get(peer)
-        if link is None or self._inbound.silent_seconds(peer) > DEAD_HEARTBEATS * self._heartbeat:
+        allowed_silence = (CALM_HEARTBEATS + DEAD_HEARTBEATS) * self._heartbeat
+        if link is None or self._inbound.silent_seconds(peer) > allowed_silence:
             return None
         return link.round_trip_seconds
 
@@ -246,14 +252,14 @@ class GrpcTransport:
         stopped.wait(deadline - clock.monotonic())
         self._executor.join(deadline)
 
-    def _open_channel(self, peer: str, max_receive_bytes: int) -> grpc.Channel:
-        return grpc.secure_channel(*self._channel_arguments(peer, max_receive_bytes))
+    def _open_channel(self, peer: str, options: _Options) -> grpc.Channel:
+        return grpc.secure_channel(*self._channel_arguments(peer, options))
 
     def _channel_arguments(
-        self, peer: str, max_receive_bytes: int
+        self, peer: str, options: _Options
     ) -> tuple[str, grpc.ChannelCredentials, list[tuple[str, Any]]]:
         name = dns_name(peer, self.authenticator.cluster_id)
-        return self._addresses.get(peer, _NO_ADDRESS), *_channel_settings(name, self.credentials, max_receive_bytes)
+        return self._addresses.get(peer, _NO_ADDRESS), *_channel_settings(name, self.credentials, options)
 
     def _report_link_change(self, peer: str, up: bool) -> None:
         if self._on_link_change is not None:
@@ -262,22 +268,21 @@ class GrpcTransport:
     def _heartbeat_loop(self) -> None:
         while not self._closed.wait(self._heartbeat / 2):
             now = clock.monotonic()
-            for link in self._links.values():
-                link.tick(now)
+            for peer, link in self._links.items():
+                link.tick(now, self._inbound.silent_seconds(peer), now - self._inbound.last_message_at)
 
 
 def service_channel(peer: str, address: str, cluster_id: str, credentials: TlsCredentials) -> grpc.Channel:
     """Open a channel as `GrpcTransport.channel` does, for a node that runs no transport. The caller must close it."""
     name = dns_name(peer, cluster_id)
-    return grpc.secure_channel(address, *_channel_settings(name, credentials, _MAX_SERVICE_RECEIVE_BYTES))
+    return grpc.secure_channel(address, *_channel_settings(name, credentials, _SERVICE_OPTIONS))
 
 
 def _channel_settings(
-    name: str, credentials: TlsCredentials, max_receive_bytes: int
+    name: str, credentials: TlsCredentials, options: _Options
 ) -> tuple[grpc.ChannelCredentials, list[tuple[str, Any]]]:
     tls = grpc.ssl_channel_credentials(credentials.ca, credentials.key, credentials.certificate)
-    options = [("grpc.max_receive_message_length", max_receive_bytes), ("grpc.ssl_target_name_override", name)]
-    return tls, [*_CHANNEL_OPTIONS, *options]
+    return tls, [*options, ("grpc.ssl_target_name_override", name)]
 
 
 def _listen(server: grpc.Server, address: str, credentials: Callable[[], TlsCredentials]) -> int:

@@ -38,7 +38,7 @@ from consensus.transport.outbound import REMOVED_STATUS, SERVICE, STREAM
 from consensus.transport.port import Message, ReceiveCallback
 
 MAX_STREAMS_PER_PEER = 8  # Concurrent streams. All but the newest are closing.
-ALIVE_SECONDS = 1.5  # An open stream with a frame this recent, which is three heartbeats, has a running process.
+ALIVE_SECONDS = 7.0  # An open stream with a frame this recent has a running process. See `CALM_HEARTBEATS`.
 ABANDONED_SECONDS = 10.0  # No stream of a process that has ended is delayed for this long.
 
 _MAX_PEERS = 4 * MAX_MEMBERS
@@ -233,9 +233,10 @@ class PeerStream:
 
 
 class InboundStreams:
-    """The gRPC service that accepts the Raft streams of all peers."""
+    """The gRPC service that accepts the Raft streams of all peers. `last_message_at` is on the monotonic clock."""
 
     def __init__(self, authenticator: PeerAuthenticator) -> None:
+        self.last_message_at = float("-inf")
         self._authenticator = authenticator
         self._lock = threading.Lock()
         # The key includes the member id, so that a second node with a member's name cannot displace that member.
@@ -320,6 +321,7 @@ class InboundStreams:
                 if is_heartbeat(frame):
                     yield frame
                     continue
+                self.last_message_at = peer_stream.last_frame_at
                 if not peer_stream.deliver(context, decode(frame), receive, caller.name):
                     return
         finally:

@@ -6,12 +6,16 @@ back-off of the previous one.
 
 Heartbeats are sent on the same stream as messages, so a reply shows that all earlier messages got through. On a slow
 link, megabytes may be in flight ahead of a heartbeat, so an extra heartbeat follows every HEARTBEAT_BYTES. A link
-counts as alive if it can carry that many bytes within DEAD_HEARTBEATS heartbeat intervals.
+is down once a heartbeat has waited for DEAD_HEARTBEATS heartbeat intervals without any reply.
+
+Every frame wakes several threads of gRPC on both sides (decision 72), so a link sends a heartbeat in each interval only
+while there is a reason to doubt it. Otherwise it sends one in CALM_HEARTBEATS intervals, to measure the round trip.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -36,7 +40,9 @@ QUEUE_BYTES = 32 * 1024 * 1024
 QUEUE_MESSAGES = 8192
 MIN_BACKOFF_SECONDS = 0.05
 MAX_BACKOFF_SECONDS = 1.0
-DEAD_HEARTBEATS = 4  # The link is down after this many heartbeat intervals without a reply.
+DEAD_HEARTBEATS = 3
+CALM_HEARTBEATS = 11
+SILENT_HEARTBEATS = 0.8  # A shorter silence gives no reason for doubt. It is longer than Raft's idle heartbeat.
 # Heartbeat intervals allowed for DNS, TCP, TLS and the handshake, which take four round trips of up to a second.
 CONNECT_TIMEOUT_HEARTBEATS = 10
 
@@ -44,6 +50,9 @@ HEARTBEAT_BYTES = 1024 * 1024
 
 _MAX_PINGS_IN_FLIGHT = 1024
 _SMOOTHING = 1 / 8  # The round-trip smoothing factor from RFC 6298, section 2.
+# A round trip has changed if a sample differs from the estimate by both of these.
+_CHANGE_SECONDS = 0.02
+_CHANGE_FRACTION = 0.25
 
 log = logging.getLogger(__name__)
 
@@ -75,7 +84,9 @@ class _Attempt:
         self.up = False
         self.timed_out = False
         self.pong_count = 0  # Heartbeat replies received.
-        self.last_reply_at = started_at
+        self.awaited_since: float | None = started_at  # Since when a reply has been due, with no other one arriving.
+        self.messages_since_ping = 0
+        self._replies_due = threading.Semaphore(0)
         self._ready = threading.Condition()
         self._queue: deque[tuple[float, bytes]] = deque()  # (time of queuing, frame)
         self._queued_bytes = 0
@@ -122,6 +133,8 @@ class _Attempt:
             self._pings_in_flight.append((self._ping_count, clock.monotonic(), self._ping_due))
             self._ping_due = False
             self._bytes_since_ping = 0
+            self._await_reply(clock.monotonic())
+            self._replies_due.release()
             return heartbeat_frame(self._ping_count)
         _, frame = self._queue.popleft()
         self._queued_bytes -= len(frame)
@@ -135,13 +148,25 @@ class _Attempt:
                 return False
             self._queue.append((clock.monotonic(), frame))
             self._queued_bytes += len(frame)
+            self.messages_since_ping += 1
             self._ready.notify()
             return True
 
-    def ping(self) -> None:
+    def ping(self, now: float) -> None:
         with self._ready:
             self._ping_due = True
+            self.messages_since_ping = 0
+            self._await_reply(now)
             self._ready.notify()
+
+    def _await_reply(self, now: float) -> None:
+        if self.awaited_since is None:
+            self.awaited_since = now
+
+    def wait_until_reply_is_due(self) -> None:
+        """Block until a heartbeat has been sent, or the attempt has ended. Waiting inside gRPC would poll."""
+        if not self._ended:
+            self._replies_due.acquire()
 
     def pong(self, frame: bytes, now: float) -> float | None:
         """Record a heartbeat reply and return its round-trip time in seconds.
@@ -155,7 +180,7 @@ class _Attempt:
             while is_heartbeat(frame) and self._pings_in_flight:
                 number, sent_at, is_rtt_sample = self._pings_in_flight.popleft()
                 if frame == heartbeat_frame(number):
-                    self.last_reply_at = now
+                    self.awaited_since = now if self._pings_in_flight or self._ping_due else None
                     self.pong_count += 1
                     return now - sent_at if is_rtt_sample else None
         raise StreamRejected.bad_frame("the peer's reply does not match any outstanding heartbeat")
@@ -176,6 +201,7 @@ class _Attempt:
             self._ended = True
             self._queue.clear()
             self._ready.notify_all()
+            self._replies_due.release()
             cancel = self._cancel
         if cancel is not None:
             cancel()
@@ -201,6 +227,7 @@ class OutboundLink:
         self._closed = threading.Event()
         self._last_ping_at = 0.0
         self._round_trip: float | None = None
+        self._is_round_trip_steady = False
         self._thread = threading.Thread(target=self._run, name=f"raft-link-{config.peer}", daemon=True)
 
     def start(self) -> None:
@@ -210,6 +237,7 @@ class OutboundLink:
     def send(self, frame: bytes) -> bool:
         """Queue a frame. Return False, dropping the frame, if the link is down or its queue is full."""
         attempt = self._attempt
+        self._ping_after(attempt, clock.monotonic(), CALM_HEARTBEATS - 2)  # The two frames then arrive together.
         return attempt.up and attempt.put(frame)
 
     @property
@@ -223,17 +251,29 @@ class OutboundLink:
             return None
         return self._round_trip + delay
 
-    def tick(self, now: float) -> None:
-        """Send a heartbeat if one is due, and end the stream if the peer has stopped replying."""
+    def tick(self, now: float, peer_silent_seconds: float = math.inf, all_silent_seconds: float = math.inf) -> None:
+        """Send a heartbeat if one is due, and end the stream if the peer has stopped replying.
+
+        The silences are the times since the last frame from this peer, and since the last message from any peer.
+        """
         attempt = self._attempt
         heartbeat = self._config.heartbeat_seconds
         allowed_heartbeats = DEAD_HEARTBEATS if attempt.up else CONNECT_TIMEOUT_HEARTBEATS
-        if now - attempt.last_reply_at > heartbeat * allowed_heartbeats:
+        awaited_since = attempt.awaited_since
+        if awaited_since is not None and now - awaited_since > heartbeat * allowed_heartbeats:
             attempt.timed_out = True
             self._mark_down(attempt)
-        elif attempt.up and now - self._last_ping_at >= heartbeat * 0.9:
+            return
+
+        allowed_silence = SILENT_HEARTBEATS * heartbeat
+        is_unanswered = attempt.messages_since_ping > 1 and peer_silent_seconds > allowed_silence
+        is_in_doubt = is_unanswered or all_silent_seconds > allowed_silence or not self._is_round_trip_steady
+        self._ping_after(attempt, now, 0.9 if is_in_doubt else CALM_HEARTBEATS)
+
+    def _ping_after(self, attempt: _Attempt, now: float, intervals: float) -> None:
+        if attempt.up and now - self._last_ping_at >= intervals * self._config.heartbeat_seconds:
             self._last_ping_at = now
-            attempt.ping()
+            attempt.ping(now)
 
     def close(self) -> None:
         """Close the stream and signal the thread to stop. Use `join` to wait for it."""
@@ -281,6 +321,7 @@ class OutboundLink:
             stream = channel.stream_stream(f"/{SERVICE}/{STREAM}", None, None)
             call = stream(attempt.frames(), metadata=(*handshake.metadata, *self._config.own_ids().metadata))
             attempt.set_cancel(call.cancel)
+            call.add_done_callback(lambda _: attempt.end())
             for frame in call:
                 if attempt.up:
                     self._record_round_trip(attempt.pong(frame, clock.monotonic()))
@@ -288,24 +329,31 @@ class OutboundLink:
                     self._mark_up(attempt)
                 else:
                     raise StreamRejected.bad_frame("the peer's first frame is not a handshake acknowledgement")
+                attempt.wait_until_reply_is_due()
         finally:
             attempt.end()
             channel.close()
 
     def _record_round_trip(self, seconds: float | None) -> None:
         previous = self._round_trip
-        if seconds is not None:
-            self._round_trip = seconds if previous is None else previous + _SMOOTHING * (seconds - previous)
+        if seconds is None:
+            return
+        if previous is None:
+            self._round_trip = seconds
+            return
+
+        difference = seconds - previous
+        self._round_trip = previous + _SMOOTHING * difference
+        self._is_round_trip_steady = abs(difference) < max(_CHANGE_SECONDS, _CHANGE_FRACTION * previous)
 
     def _mark_up(self, attempt: _Attempt) -> None:
         with self._lock:
             if self._closed.is_set() or attempt.ended:
                 return
-            attempt.last_reply_at = clock.monotonic()
+            attempt.awaited_since = self._last_ping_at = clock.monotonic()
             attempt.up = self._reported_up = True
             self._logged_code = ""
-            self._last_ping_at = attempt.last_reply_at
-            attempt.ping()
+            attempt.ping(self._last_ping_at)
             self._on_link_change(self._config.peer, True)
 
     def _mark_down(self, attempt: _Attempt) -> None:

@@ -14,6 +14,7 @@ from socket import AF_INET, AF_INET6, IPPROTO_TCP, TCP_INFO, TCP_NODELAY, socket
 from typing import Any
 
 from consensus.system import clock
+from consensus.system.ticks import seconds_to_tick
 from node.config.addresses import client_key
 from node.config.schema import HttpConfig, LimitsConfig
 from node.http.backlog import InputBacklog
@@ -299,7 +300,7 @@ class HttpServer:
         self._check_connections()
         if self._has_capacity:
             self._start_accepting()
-        self._timer = asyncio.get_running_loop().call_later(self._sweep_seconds, self._sweep)
+        self._timer = asyncio.get_running_loop().call_later(seconds_to_tick(self._sweep_seconds), self._sweep)
 
     def _check_connections(self) -> None:
         self.date_line = b"date: %b" % formatdate(clock.wall_ms() // 1000, usegmt=True).encode()

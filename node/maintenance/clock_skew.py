@@ -11,6 +11,7 @@ from email.utils import parsedate_to_datetime
 from statistics import median_low
 
 from consensus.system import clock
+from consensus.system.ticks import next_tick
 from node.health.clock_check import WARNING_SECONDS
 from node.runtime.majority_time import MajorityTimeFile
 from replication.peers.client import IDENTITY_PATH
@@ -78,7 +79,7 @@ class ClockSkewCheck:
                 if booted_ms is not None:
                     with suppress(OSError):  # If the disk is full, the last value stays.
                         await asyncio.to_thread(file.write, booted_ms)
-            await asyncio.sleep(POLL_SECONDS)
+            await next_tick(POLL_SECONDS)
 
     def _is_confirmed(self, booted_ms: int, clocks: Sequence[int], tolerance_ms: float) -> bool:
         agreeing = sum(abs(other_ms - booted_ms) <= tolerance_ms for other_ms in clocks)

@@ -39,6 +39,7 @@ from consensus.state.commands.cluster import RaiseClusterVersion
 from consensus.state.machine import StateMachine
 from consensus.system import clock, sqlite
 from consensus.system.tasks import in_background
+from consensus.system.ticks import next_tick, seconds_to_tick
 from consensus.version import MAX_CLUSTER_VERSION
 from node.config.schema import Config
 from node.metadata import engines, growth
@@ -252,7 +253,7 @@ async def _watch_files(
 
     while not stopping.is_set():
         with suppress(TimeoutError):
-            async with asyncio.timeout(WATCH_SECONDS):
+            async with asyncio.timeout(seconds_to_tick(WATCH_SECONDS)):
                 await stopping.wait()
         damage = await asyncio.to_thread(check_files)
         if damage and not stopping.is_set() and await repair.must_stop(damage):
@@ -333,7 +334,7 @@ async def run_lease_service(
     async with (
         leases.running(),
         in_background(_publish_lease_metrics(leases)),
-        in_background(report_fitness(spec, leases)),
+        in_background(report_fitness(spec, leases, replica)),
     ):
         yield leases
 
@@ -341,7 +342,7 @@ async def run_lease_service(
 async def _publish_lease_metrics(leases: LeaseService) -> None:
     while True:
         metrics.observe_leases(lease_report(leases.report))
-        await asyncio.sleep(METRICS_INTERVAL_SECONDS)
+        await next_tick(METRICS_INTERVAL_SECONDS)
 
 
 async def _wait_or_fail(wait: Coroutine[Any, Any, object], *failed: asyncio.Future[Exception]) -> None:

@@ -249,7 +249,7 @@ class MetadataClient:
         Raises:
             LogUnavailable: there was no response within STATUS_TIMEOUT_SECONDS.
         """
-        return await self._check(_Service.status.request(), STATUS_TIMEOUT_SECONDS)
+        return await self._check(_Service.status.request())
 
     async def next_progress(self, seen: Progress | None) -> Progress:
         """Return the progress as soon as it differs from `seen`, or after HEARTBEAT_SECONDS.
@@ -260,8 +260,8 @@ class MetadataClient:
         Raises:
             LogUnavailable: the server is stopping, or did not respond.
         """
-        seconds = HEARTBEAT_SECONDS + STATUS_TIMEOUT_SECONDS
-        return await self._check(_Service.next_progress.request(seen), seconds, wait_for_server=seen is None)
+        request = _Service.next_progress.request(seen)
+        return await self._check(request, after_seconds=HEARTBEAT_SECONDS, wait_for_server=seen is None)
 
     async def wait_stable(self, index: int) -> None:
         """Wait until reads on every member reflect the log up to `index`.
@@ -277,7 +277,7 @@ class MetadataClient:
         Raises:
             LogUnavailable: there was no response within STATUS_TIMEOUT_SECONDS.
         """
-        return await self._check(_Service.leases.request(), STATUS_TIMEOUT_SECONDS)
+        return await self._check(_Service.leases.request())
 
     async def move_leader(self, member: str) -> None:
         """Transfer leadership to `member`, and return once it is the leader.
@@ -304,10 +304,11 @@ class MetadataClient:
         """Close the connection. Calls that are in flight fail with LogUnavailable."""
         await self._ipc.close()
 
-    async def _check[R](self, request: CallRequest[R], seconds: float, *, wait_for_server: bool = True) -> R:
+    async def _check[R](self, request: CallRequest[R], *, after_seconds: float = 0, wait_for_server: bool = True) -> R:
         """Make a call whose timeout marks the server as failed. A delay of the caller therefore does not count."""
+        seconds = after_seconds + STATUS_TIMEOUT_SECONDS
         try:
-            async with timeout_in_steps(seconds):
+            async with timeout_in_steps(STATUS_TIMEOUT_SECONDS, after_seconds=after_seconds):
                 return await self._send(request, seconds=seconds + MAX_DELAY_SECONDS, wait_for_server=wait_for_server)
         except TimeoutError as error:
             raise LogUnavailable(f"no response from the metadata server within {seconds:g} s") from error

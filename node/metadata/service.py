@@ -21,6 +21,7 @@ from consensus.state.commands.base import SYSTEM, Actor, Command, CommandResult
 from consensus.state.commands.codec import command_name
 from consensus.system import clock
 from consensus.system.coalesce import Coalescer
+from consensus.system.ticks import next_tick, seconds_to_tick
 from node.metadata.progress import HEARTBEAT_SECONDS, LeaderStatus, Progress
 from node.metadata.quorum_health import QuorumHealth
 from node.telemetry import metrics
@@ -78,7 +79,7 @@ class QuorumGuard:
                 for timeout in self._timeouts:
                     if timeout.when() is None and not timeout.expired():
                         timeout.reschedule(0.0)
-            await asyncio.sleep(_POLL_SECONDS)
+            await next_tick(_POLL_SECONDS)
 
     def _error(self) -> LogPartitioned:
         return LogPartitioned(f"no quorum: {self._problem() or 'a majority of the members cannot be reached'}")
@@ -97,6 +98,7 @@ class QuorumGuard:
 SYNC_TIMEOUT_SECONDS = 4.0  # Shorter than a gateway's RPC timeout.
 MAX_PROPOSAL_SECONDS = 20.0  # A proposal outlives its call for at most this long. Longer than a proposer's deadline.
 CHECK_SECONDS = 1.0
+READ_INDEX_SECONDS = 5.0  # A lease can stand in for the checks, but only a read index shows that the log responds.
 RETRY_SECONDS = 0.1
 HEALTH_SECONDS = 0.25  # The interval between updates of the state behind /healthz.
 CAUGHT_UP_TTL_SECONDS = 6.0  # Long enough that an election between nearby members does not clear the caught-up flag.
@@ -114,6 +116,10 @@ class StableIndexTracker(Protocol):
 
     This is a stronger condition than being committed.
     """
+
+    @property
+    def lease_age_seconds(self) -> float:
+        """The time since the confirmation on which the node's lease rests, or infinity if it has no lease."""
 
     async def stable_at(self, index: int) -> None:
         """Wait until the stable index has reached `index`."""
@@ -147,6 +153,7 @@ class MetadataService:
         self._sync_seconds = sync_seconds
         self._coalescer = Coalescer(self._sync_once, max_concurrent=_MAX_CONCURRENT_SYNCS)
         self._confirmed_at = float("-inf")
+        self._read_index_at = float("-inf")  # The start of the last check that got a read index.
         self._health = QuorumHealth()
         self._progress_waiters: dict[asyncio.Timeout, LeaderStatus] = {}  # With the leadership that each has seen.
         self._proposals: dict[tuple[int, int], asyncio.Task[CommandResult]] = {}  # By proposer and sequence number.
@@ -250,7 +257,7 @@ class MetadataService:
         """
         if seen == self._progress() and not self._is_stopping:
             with suppress(TimeoutError):
-                async with asyncio.timeout(HEARTBEAT_SECONDS) as timeout:
+                async with asyncio.timeout(seconds_to_tick(HEARTBEAT_SECONDS)) as timeout:
                     self._progress_waiters[timeout] = self._leadership()
                     try:
                         await self._replica.wait_applied(self.applied + 1)
@@ -305,7 +312,7 @@ class MetadataService:
         while True:
             self.check_health()
             self._report_leadership()
-            await asyncio.sleep(HEALTH_SECONDS)
+            await next_tick(HEALTH_SECONDS)
 
     async def _check_periodically(self, on_ready: Callable[[], None]) -> None:
         reported = False
@@ -316,18 +323,24 @@ class MetadataService:
                 reported = True
             self._publish_status(reason)
             self._report_leadership()
-            await asyncio.sleep(RETRY_SECONDS if reason else CHECK_SECONDS)
+            await asyncio.sleep(RETRY_SECONDS if reason else seconds_to_tick(CHECK_SECONDS))
 
     async def _check(self) -> str:
         """Confirm that the node has caught up. Return "" on success, otherwise the reason for the failure."""
         started_at = clock.monotonic()
+        lease_age_seconds = self._stability.lease_age_seconds if self._stability else float("inf")
+        is_log_responding = started_at - self._read_index_at < READ_INDEX_SECONDS and self._replica.status.quorum
+        if is_log_responding and lease_age_seconds < 1.5 * CHECK_SECONDS:
+            self._confirmed_at = max(self._confirmed_at, started_at - lease_age_seconds)
+            return ""
+
         try:
             await self.sync()
         except LogUnavailable as error:
             return self._replica.status.joining or str(error)
         if joining := self._replica.status.joining:
             return joining
-        self._confirmed_at = started_at
+        self._confirmed_at = self._read_index_at = started_at
         return ""
 
     def _publish_status(self, reason: str) -> None:

@@ -15,6 +15,7 @@ import os
 from typing import BinaryIO
 
 from consensus.system import clock
+from consensus.system.ticks import next_tick
 from node import pace
 
 COLLECT_INTERVAL_SECONDS = 30.0
@@ -56,7 +57,7 @@ async def trim_periodically() -> None:
     with open("/proc/self/statm", "rb", buffering=0) as statm:  # noqa: ASYNC230  # Reading /proc does no disk I/O.
         baseline_bytes = _resident_bytes(statm)
         while True:
-            await asyncio.sleep(CHECK_INTERVAL_SECONDS)
+            await next_tick(CHECK_INTERVAL_SECONDS)
             resident_bytes = _resident_bytes(statm)
             if resident_bytes > baseline_bytes + TRIM_THRESHOLD_BYTES:
                 trim(0)

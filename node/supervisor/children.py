@@ -18,6 +18,7 @@ import msgspec
 from consensus.system import clock, linux
 from consensus.system.backoff import Backoff
 from consensus.system.heartbeats import HEARTBEAT_BYTES, Heartbeat, Work, read_heartbeats
+from consensus.system.ticks import seconds_to_tick
 from node.config.schema import SupervisorConfig
 from node.runtime.launch import FAILED, MAX_REPORT_BYTES, READY
 from node.runtime.signals import HUNG_SIGNAL, OWN_STACK_SIGNAL
@@ -282,7 +283,7 @@ class Supervised:
         """Wait until the process has exited, and kill it if it hangs."""
         meter = SilenceMeter(partial(sample_process, child.pid), clock.monotonic())
         before_first_beat = [Heartbeat(0, child.pid, Work.JOB, "start-up")]
-        while not await child.wait(silence.CHECK_SECONDS):
+        while not await child.wait(seconds_to_tick(silence.CHECK_SECONDS)):
             self._log_output(child, output)
             if self._stopping.is_set():  # `stop` has its own time limit.
                 continue

@@ -36,6 +36,7 @@ from setproctitle import setproctitle
 
 from consensus.system import clock, heartbeats
 from consensus.system.heartbeats import Heartbeat, Work
+from consensus.system.ticks import next_tick
 from node.runtime.launch import FAILED, MAX_REPORT_BYTES, ProcessSpec, failure_report
 from node.runtime.majority_time import MajorityTimeFile
 from node.runtime.signals import HUNG_SIGNAL, OWN_STACK_SIGNAL
@@ -167,7 +168,7 @@ class ForkServer:
     async def watch(self) -> None:
         """Until cancelled, replace a fork server that is stopped or frozen while it waits for a request."""
         while True:
-            await asyncio.sleep(silence.CHECK_SECONDS)
+            await next_tick(silence.CHECK_SECONDS)
             if self._process and (hang := await self._idle_hang(self._process.pid)):
                 _log_hang(self._process.pid, hang)
                 self._terminate()

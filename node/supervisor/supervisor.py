@@ -32,6 +32,7 @@ import msgspec
 from consensus.db.damage import read_damage
 from consensus.errors import VersionUnsupported
 from consensus.system import clock, entropy
+from consensus.system.ticks import next_tick
 from node.config import loader
 from node.config.buckets import bucket_type
 from node.config.loader import ConfigError
@@ -222,7 +223,7 @@ class NodeSupervisor:
 
     async def _keep_reporting_health(self) -> None:
         while True:
-            await asyncio.sleep(REPORT_SECONDS)
+            await next_tick(REPORT_SECONDS)
             self._report_health()
 
     def _report_health(self) -> None:

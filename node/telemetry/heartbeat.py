@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 from consensus.system import heartbeats
+from consensus.system.ticks import seconds_to_tick
 from node.telemetry import metric_files, metrics
 
 INTERVAL_SECONDS = 1.0
@@ -30,7 +31,8 @@ def start_heartbeat(
         if stopping.is_set():
             remaining_seconds -= INTERVAL_SECONDS
         if remaining_seconds >= 0:
-            loop.call_later(INTERVAL_SECONDS, beat, remaining_seconds, loop.time() + INTERVAL_SECONDS)
+            pause_seconds = seconds_to_tick(INTERVAL_SECONDS)
+            loop.call_later(pause_seconds, beat, remaining_seconds, loop.time() + pause_seconds)
         metric_files.renew_gauges()
 
         if due_at is not None:

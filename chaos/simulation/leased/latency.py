@@ -11,8 +11,8 @@ from chaos.simulation.leased.driver import NEW_GRANTOR_WAIT_SECONDS, LeaseScenar
 from chaos.simulation.machine import Machine
 from chaos.simulation.scenario_steps import term
 from consensus.leases import LEASE_SECONDS
+from consensus.leases.renewals import REQUEST_INTERVAL_SECONDS
 from consensus.leases.slow_members import LATENCY_BUDGET_SECONDS
-from consensus.leases.ticker import REQUEST_INTERVAL_SECONDS
 
 _DETECTION_SECONDS = LEASE_SECONDS + 1.0  # A slow node may delay writes for this long.
 # The last lease, its drift margin, and the time to detect that the node is slow.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import NamedTuple, Protocol
@@ -23,12 +24,13 @@ from consensus.leases import NEVER, read_rules
 from consensus.leases.grantor import Grantor
 from consensus.leases.holder import LeaseHolder
 from consensus.leases.last_confirmed import LastConfirmedFile
-from consensus.leases.messages import LeaseMessage, LeaseRequest, decode, encode
+from consensus.leases.messages import LeaseMessage, LeaseRequest, StableIndex, decode, encode
+from consensus.leases.renewals import BEFORE_HEARTBEAT_SECONDS, REQUEST_INTERVAL_SECONDS
 from consensus.leases.service import SAVE_INTERVAL_SECONDS, TRANSFER_TIMEOUT_SECONDS
 from consensus.leases.shared_status import SHARED_STATUS_BYTES, LeaseStatus, LeaseStatusReader, LeaseStatusWriter
 from consensus.leases.streams import LeaseRequestInbox
-from consensus.leases.ticker import REQUEST_INTERVAL_SECONDS, LeaseTicker, TickerIo
-from consensus.log.port import LeaderProof, LogStatus
+from consensus.leases.ticker import LeaseTicker, TickerIo
+from consensus.log.port import IDLE_HEARTBEAT_SECONDS, LeaderProof, LogStatus
 from consensus.replica import AppliedState
 from consensus.state.commands.base import CommandResult
 from consensus.state.commands.cluster import AddLeaseHolder, RemoveLeaseHolder
@@ -283,8 +285,17 @@ class SimulatedMetadataServer:
             self._process.ticker.request_now()  # `LeaseClient` does this once it has connected.
 
     def _send(self, receiver: str, message: LeaseMessage) -> None:
-        if receiver in self.machine.peers:
-            self._lease_network.send(self.machine.name, receiver, encode(message))
+        if receiver not in self.machine.peers:
+            return
+        send = partial(self._lease_network.send, self.machine.name, receiver, encode(message))
+        if isinstance(message, StableIndex) or not message.is_attached:
+            send()
+            return
+
+        # An attachment waits for the next message of the log. One request in ten misses its heartbeat.
+        is_on_time = isinstance(message, LeaseRequest) and self._rng.random() < 0.9
+        wait_seconds = BEFORE_HEARTBEAT_SECONDS if is_on_time else IDLE_HEARTBEAT_SECONDS * self._rng.random()
+        self._world.schedule(wait_seconds, self.machine.name, send)
 
     def _transfer_leadership(self, successor: str) -> None:
         """Start a transfer. On Raft, repeat it until the successor has caught up, as `RaftLog` does."""

@@ -31,8 +31,8 @@ DEADLINE_SECONDS = 30.0
 
 @pytest.fixture(autouse=True)
 def _long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Lengthen the timeouts, because a reply can take seconds on a busy machine. The idle timeout has its own test."""
-    monkeypatch.setattr(streams, "IDLE_TIMEOUT_SECONDS", DEADLINE_SECONDS)
+    """Lengthen the timeouts, because a reply can take seconds on a busy machine. The reply timeout has its own test."""
+    monkeypatch.setattr(streams, "REPLY_TIMEOUT_SECONDS", DEADLINE_SECONDS)
     monkeypatch.setattr(streams, "CONNECT_TIMEOUT_SECONDS", DEADLINE_SECONDS)
 
 
@@ -166,14 +166,15 @@ async def test_client_reconnects_after_the_connection_is_cut(leaders: dict[str, 
     assert holder.connection_count == 4
 
 
-async def test_client_reopens_an_idle_stream(
+async def test_client_reopens_a_stream_on_which_a_request_gets_no_reply(
     leaders: dict[str, Leader], holder: Holder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(streams, "IDLE_TIMEOUT_SECONDS", 0.5)
+    monkeypatch.setattr(streams, "REPLY_TIMEOUT_SECONDS", 0.5)
     holder.client.set_leader("a")
     await holder.request(b"1")
     leaders["a"].replying = False
     before = leaders["a"].relay.accepted
+    holder.client.send(b"unanswered")
     await until(lambda: leaders["a"].relay.accepted > before)
     leaders["a"].replying = True
     await holder.request(b"2")
@@ -213,7 +214,7 @@ async def test_bulk_raft_traffic_does_not_delay_lease_messages(leaders: dict[str
 async def test_queues_are_bounded_and_keep_the_newest_message(
     leaders: dict[str, Leader], holder: Holder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(streams, "IDLE_TIMEOUT_SECONDS", 60.0)
+    monkeypatch.setattr(streams, "REPLY_TIMEOUT_SECONDS", 60.0)
     holder.client.set_leader("a")
     await holder.request(b"1")
     leaders["a"].relay.freeze()

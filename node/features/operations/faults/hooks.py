@@ -9,6 +9,7 @@ from pathlib import Path
 from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from consensus.system.ticks import seconds_to_tick
 from consensus.transport.faults import CUT, POLL_SECONDS, LinkDelay
 from node.http.request import PEER_CONNECTION
 from node.management.hooks import GatewayHooks, HookContext
@@ -48,11 +49,11 @@ def with_faults(app: ASGIApp, link_delay: LinkDelay) -> ASGIApp:
 
         def abort_if_cut() -> None:
             nonlocal timer
-            timer = loop.call_later(CHECK_SECONDS, abort_if_cut)
+            timer = loop.call_later(seconds_to_tick(CHECK_SECONDS), abort_if_cut)
             if link_delay(member) == CUT:
                 connection.abort()
 
-        timer = loop.call_later(CHECK_SECONDS, abort_if_cut)
+        timer = loop.call_later(seconds_to_tick(CHECK_SECONDS), abort_if_cut)
         try:
             return await app(scope, receive, send)
         finally:

@@ -11,6 +11,7 @@ from contextlib import closing
 from msgspec.structs import replace
 
 from consensus.system import clock
+from consensus.system.ticks import next_tick
 from node.cluster.calls import peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.config.schema import Config
@@ -162,7 +163,7 @@ async def watch_fault(context: ControllerContext) -> None:
     while True:
         if file.read():
             _record_expiry(context.config)
-        await asyncio.sleep(WATCH_SECONDS)
+        await next_tick(WATCH_SECONDS)
 
 
 CONTROLLER = Controller("fault-expiry", watch_fault, on_every_member=True, members_only=True)

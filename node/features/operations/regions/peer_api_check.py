@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from consensus.system import clock
+from consensus.system.ticks import next_tick
 from node.cluster.calls import peer_call
 from node.health.checks import PASSED, Check, Outcome
 from node.health.effects import NEEDED_FOR_CLIENTS
@@ -75,7 +76,7 @@ class PeerApiCheck:
         self._report(self._outcome())
         had_replies = False
         while True:
-            await asyncio.sleep(CHECK_SECONDS)
+            await next_tick(CHECK_SECONDS)
             silent_since = clock.monotonic() - SILENCE_SECONDS
             if self._has_passed_since(silent_since):
                 had_replies = False

@@ -7,7 +7,6 @@ calls no other member.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
@@ -16,6 +15,7 @@ from functools import partial
 from consensus.errors import LogUnavailable
 from consensus.system import clock
 from consensus.system.tasks import in_background
+from consensus.system.ticks import next_tick
 from node.features.operations.regions.controller import hand_over, member_reports
 from node.features.operations.regions.peer_api_check import PeerApiCheck, with_request_reports
 from node.health.checks import Check
@@ -52,7 +52,7 @@ class Withdrawal:
             has_better_peer = has_fault and await self._has_better_peer()
             self._is_replaceable = has_better_peer or had_better_peer
             had_better_peer = has_better_peer
-            await asyncio.sleep(CHECK_SECONDS)
+            await next_tick(CHECK_SECONDS)
 
     async def watch_leadership(self) -> None:
         """Hand over the leadership whenever this member has it and a fault, until cancelled."""
@@ -64,7 +64,7 @@ class Withdrawal:
             elif clock.monotonic() - fit_at >= HAND_OVER_AFTER_SECONDS:
                 with suppress(LogUnavailable):
                     await self._give_up_leadership(obstacles)
-            await asyncio.sleep(CHECK_SECONDS)
+            await next_tick(CHECK_SECONDS)
 
     async def _has_better_peer(self) -> bool:
         """Return whether another member is well, or whether this one has a failure and is cut off from all others."""

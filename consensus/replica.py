@@ -49,7 +49,7 @@ class AppliedState:
     """The progress of the state machine at one moment. Readers see at least this state.
 
     Entries up to `durable` survive a restart of the machine. `holders` is the lease roster, which was last changed by
-    the entry at `holders_mod_index`.
+    the entry at `holders_mod_index`. The entry at `resources_mod_index` is the last one that changed any resource.
     """
 
     applied: int
@@ -58,6 +58,7 @@ class AppliedState:
     holders: frozenset[str]
     holders_mod_index: int
     membership: Membership | None = None
+    resources_mod_index: int = 0
 
 
 class Replica:
@@ -424,7 +425,7 @@ def _read_applied_state(state: StateMachine, previous: AppliedState | None = Non
         holders = frozenset(state.lease_holders())
 
     membership = previous.membership if previous else state.membership()
-    return AppliedState(state.applied, state.generation, 0, holders, mod_index, membership)
+    return AppliedState(state.applied, state.generation, 0, holders, mod_index, membership, state.resources_mod_index())
 
 
 def _check_log_matches_state(status: LogStatus, applied: int) -> None:

@@ -77,6 +77,16 @@ def children_cpu_seconds(pid: int) -> float:
     return sum(map(int, stat(pid)[_CHILDREN_TICKS])) / TICKS_PER_SECOND
 
 
+def wake_ups(pid: int) -> int:
+    """Return how often the current threads of a process have gone to sleep."""
+    total = 0
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        with contextlib.suppress(OSError):  # The thread has ended.
+            status = (thread / "status").read_text()
+            total += int(status.partition("\nvoluntary_ctxt_switches:")[2].split()[0])
+    return total
+
+
 def idle_seconds() -> float:
     """Return the time that the machine has been idle or waiting for I/O, summed over all cores."""
     return sum(map(int, Path("/proc/stat").read_text().split(maxsplit=6)[4:6])) / TICKS_PER_SECOND

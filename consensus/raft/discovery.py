@@ -23,6 +23,7 @@ from consensus.version import MAX_CLUSTER_VERSION
 
 HELLO_SECONDS = 5.0
 JOINING_HELLO_SECONDS = 0.25  # The interval on a node that is not a member yet.
+EARLY_HELLO_SECONDS = 0.4  # Longer than the interval between the heartbeats of an idle log.
 EXPIRY_SECONDS = 3 * HELLO_SECONDS
 
 
@@ -74,14 +75,13 @@ class Discovery(RaftBase):
             self._send_hello(peer)
 
     def next_deadline(self) -> float:
-        """Add the time of a joining node's next hello. A member sends its own together with other messages."""
-        if self.local_member:
-            return super().next_deadline()
+        """Add the time of the next hello."""
         return min(super().next_deadline(), self._next_hello_at)
 
-    def send_hellos(self) -> None:
-        """Send a hello on every link if one is due."""
-        if now() < self._next_hello_at:
+    def send_hellos(self, *, has_received: bool = False) -> None:
+        """Send a hello on every link if one is due, or if it soon is and can join the replies to other messages."""
+        early_seconds = EARLY_HELLO_SECONDS if has_received and self.local_member else 0.0
+        if now() < self._next_hello_at - early_seconds:
             return
         self._next_hello_at = now() + (HELLO_SECONDS if self.local_member else JOINING_HELLO_SECONDS)
 

@@ -366,7 +366,9 @@ class RaftLog:
         self._check_usable()
         future: asyncio.Future[int] = self._loop.create_future()
 
-        done = partial(self._call_on_loop, _complete_future, future)
+        def done(result: int | LogError) -> None:
+            self._call_on_loop(_complete_future, future, result)
+
         with self._operations_lock:
             self._operations.append(lambda: operation(done))
         self._wake.set()

@@ -197,10 +197,11 @@ class RaftNode:
             MemberHalted: this member's log has been rolled back, or contradicts the leader's.
         """
         self.core.inbox_drained_at = min(now(), inbox_drained_at)
+        has_received = bool(self._inbox)
         try:
             self._process_messages()
             self.core.flush_acks()
-            self.core.send_hellos()
+            self.core.send_hellos(has_received=has_received)
             self._has_new_entries |= self.core.reconcile()
             if self._is_batch_due or self._read_needs_round:
                 if self._has_new_entries:

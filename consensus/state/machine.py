@@ -111,6 +111,7 @@ from consensus.state.commands.resources import WriteResources
 from consensus.state.commands.scans import AssignJobs, FinishJob, RecordMatches, RecordNotices
 from consensus.state.commands.usage import RecordUsage, TrimUsage
 from consensus.state.read.cluster import stored_membership
+from consensus.state.read.queries import RESOURCES_MOD_INDEX
 from consensus.state.read.rules import history_usage
 from consensus.system import clock
 from consensus.version import MAX_CLUSTER_VERSION, RELEASE
@@ -290,6 +291,11 @@ class StateMachine:
     def lease_holders_mod_index(self) -> int:
         """Return the log index of the last change to the lease roster, or 0 if no member was ever added."""
         return self._meta.lease_holders_mod_index
+
+    def resources_mod_index(self) -> int:
+        """Return the log index of the last change to a resource of any kind, or 0 if there has been none."""
+        (mod_index,) = self._connection.execute(RESOURCES_MOD_INDEX).fetchone()
+        return int(mod_index)
 
     def membership(self) -> Membership | None:
         """Return the membership as of the last applied entry, or None if none has been recorded."""

@@ -319,7 +319,7 @@ class OutboundLink:
         channel = self._config.open_channel()
         try:
             stream = channel.stream_stream(f"/{SERVICE}/{STREAM}", None, None)
-            call = stream(attempt.frames(), metadata=(*handshake.metadata, *self._config.own_ids().metadata))
+            call: Any = stream(attempt.frames(), metadata=(*handshake.metadata, *self._config.own_ids().metadata))
             attempt.set_cancel(call.cancel)
             call.add_done_callback(lambda _: attempt.end())
             for frame in call:

@@ -122,10 +122,10 @@ class Logins:
             return None
         try:
             principal = _unexpired(Principal(state, _login_of_key(state, secret, username)))
-            principal.check_address(address)
         except InvalidCredentials:
             return None
-        return None if principal.account and principal.account.provider else principal
+        has_provider = principal.account and principal.account.provider
+        return principal if principal.allows_address(address) and not has_provider else None
 
     def record_key_login(self, principal: Principal, address: str) -> None:
         """Record the login of a result of `try_with_key`."""

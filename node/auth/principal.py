@@ -133,6 +133,14 @@ class Principal(Caller):
                     "the robot, and of any robot that created these credentials."
                 )
 
+    def allows_address(self, address: str) -> bool:
+        """Return whether `check_address` accepts an IP address."""
+        try:
+            self.check_address(address)
+        except InvalidCredentials:
+            return False
+        return True
+
     def allows(self, action: Action, repositories: str = ALL_REPOSITORIES) -> bool:
         """Return whether the token, the credential and the role bindings all allow the action."""
         if not self._in_scope(action, repositories):

@@ -163,8 +163,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         for cycle in self._cycles:
             cycle.fail()
         self._cycles.clear()
-        self.writer.resume()
-        self.server.large_buffers.discard(self.writer)
+        self.writer.on_connection_lost()
         self._parser = None
 
     def eof_received(self) -> bool:

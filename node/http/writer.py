@@ -166,6 +166,14 @@ class SocketWriter:
         self.flush()
         self._transport.close()
 
+    def on_connection_lost(self) -> None:
+        """Wake waiting writers, and give up the connection's buffers."""
+        self.resume()
+        if self._large_buffers:
+            self._large_buffers.discard(self)
+        if self.has_tls:  # uvloop keeps methods of the protocol, which makes a cycle with half a megabyte of buffers.
+            self._transport.set_protocol(asyncio.BufferedProtocol())
+
     def resume(self) -> None:
         """Wake waiting writers, because the transport has space again or the client has disconnected."""
         self.is_full = False

@@ -22,17 +22,26 @@ class LeaderStatus:
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """The index of the last log entry that readers can see, and the leadership."""
+    """The index of the last entry that readers can see, the leadership, and the last change to any resource."""
 
     applied: int
     leadership: LeaderStatus
+    resources_mod_index: int = 0
+
+    def differs_from(self, seen: Progress | None, *, resources_only: bool) -> bool:
+        """Return whether a process that has seen an earlier progress must be woken."""
+        if seen is None or not resources_only:
+            return self != seen
+        return (self.leadership, self.resources_mod_index) != (seen.leadership, seen.resources_mod_index)
 
 
 class ProgressSource(Protocol):
     """The metadata server, or its client."""
 
-    async def next_progress(self, seen: Progress | None) -> Progress:
+    async def next_progress(self, seen: Progress | None, *, resources_only: bool = False) -> Progress:
         """Return the progress as soon as it differs from `seen`, or after HEARTBEAT_SECONDS.
+
+        With `resources_only`, entries that change no resource make no difference.
 
         Raises:
             LogUnavailable: the server does not respond, or is stopping.

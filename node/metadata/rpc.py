@@ -103,7 +103,7 @@ class MetadataBackend(Protocol):
     async def sync(self) -> int:
         """Wait until every write acknowledged before this call is applied, and return the read index."""
 
-    async def next_progress(self, seen: Progress | None) -> Progress:
+    async def next_progress(self, seen: Progress | None, *, resources_only: bool = False) -> Progress:
         """Return the progress as soon as it differs from `seen`, or after HEARTBEAT_SECONDS."""
 
     async def wait_stable(self, index: int) -> None:
@@ -142,8 +142,8 @@ class _Service:
         return await self._backend.sync()
 
     @ipc_call(raises=_LOG_ERRORS)
-    async def next_progress(self, seen: Progress | None) -> Progress:
-        return await self._backend.next_progress(seen)
+    async def next_progress(self, seen: Progress | None, resources_only: bool) -> Progress:  # noqa: FBT001
+        return await self._backend.next_progress(seen, resources_only=resources_only)
 
     @ipc_call(raises=_LOG_ERRORS)
     async def wait_stable(self, index: int) -> None:
@@ -251,7 +251,7 @@ class MetadataClient:
         """
         return await self._check(_Service.status.request())
 
-    async def next_progress(self, seen: Progress | None) -> Progress:
+    async def next_progress(self, seen: Progress | None, *, resources_only: bool = False) -> Progress:
         """Return the progress as soon as it differs from `seen`, or after HEARTBEAT_SECONDS.
 
         Only a call without `seen` waits for a server to start. Otherwise, the caller would keep relying on the
@@ -260,7 +260,7 @@ class MetadataClient:
         Raises:
             LogUnavailable: the server is stopping, or did not respond.
         """
-        request = _Service.next_progress.request(seen)
+        request = _Service.next_progress.request(seen, resources_only)
         return await self._check(request, after_seconds=HEARTBEAT_SECONDS, wait_for_server=seen is None)
 
     async def wait_stable(self, index: int) -> None:

@@ -249,18 +249,19 @@ class MetadataService:
         """
         return await self._coalescer.join()
 
-    async def next_progress(self, seen: Progress | None) -> Progress:
+    async def next_progress(self, seen: Progress | None, *, resources_only: bool = False) -> Progress:
         """Return the progress as soon as it differs from `seen`, or after HEARTBEAT_SECONDS.
 
         Raises:
             LogUnavailable: the replica has stopped, or the server is stopping.
         """
-        if seen == self._progress() and not self._is_stopping:
+        if not self._progress().differs_from(seen, resources_only=resources_only) and not self._is_stopping:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds_to_tick(HEARTBEAT_SECONDS)) as timeout:
                     self._progress_waiters[timeout] = self._leadership()
                     try:
-                        await self._replica.wait_applied(self.applied + 1)
+                        while not self._progress().differs_from(seen, resources_only=resources_only):
+                            await self._replica.wait_applied(self.applied + 1)
                     finally:
                         del self._progress_waiters[timeout]
 
@@ -299,7 +300,7 @@ class MetadataService:
         return LeaderStatus(status.term, status.leader, self.caught_up)
 
     def _progress(self) -> Progress:
-        return Progress(self.applied, self._leadership())
+        return Progress(self.applied, self._leadership(), self._replica.applied_state.resources_mod_index)
 
     def _report_leadership(self) -> None:
         """End the calls of `next_progress` whose leadership is out of date. It can change without a log entry."""

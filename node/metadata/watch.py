@@ -2,7 +2,8 @@
 
 Each process has one `StateWatch`. When the metadata server reports progress, the watch reads the version of every topic
 that a task is waiting for, in one transaction, and wakes the tasks whose topics have changed. It compares versions and
-does not deliver changes, so a snapshot or a restart of the server cannot make it miss one.
+does not deliver changes, so a snapshot or a restart of the server cannot make it miss one. While
+its tasks wait only for resources and the leadership, the server does not wake the process for other writes.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ FALLBACK_SECONDS = 30.0  # No wait is longer. This limits the effect of a missin
 BACKGROUND_INTERVAL_SECONDS = 0.2
 BUSY_INTERVAL_SECONDS = 3.0
 REQUEST_INTERVAL_SECONDS = 0.05  # For a process in which clients wait.
+MAX_KEPT_VERSIONS = 1024
 
 
 class _Kind(Protocol):
@@ -82,6 +84,10 @@ class StateWatch:
         self._reader: StateReader | None = None
         self._waiting: set[Subscription] = set()
         self._follower: asyncio.Task[None] | None = None
+        self._seen: Progress | None = None
+        self._resources_only = False  # That of the follower's current call.
+        self._state_version: object = None
+        self._versions: dict[Topic, object] = {}  # Those that have been read at that version of the state.
 
     def subscribe(self, *topics: Topic) -> Subscription:
         """Return a subscription to the changes from now on. Subscribe before reading the state, not after.
@@ -144,16 +150,31 @@ class StateWatch:
 
         state_topics = [topic for topic in versions if topic is not LEADERSHIP]
         if state_topics and (reader := self._open_reader()):
-            with reader.snapshot() as txn:
-                for topic in state_topics:
-                    versions[topic] = _read_version(txn, topic)
+            versions |= self._read_versions(reader, state_topics)
         return versions
+
+    def _read_versions(self, reader: StateReader, topics: Collection[Topic]) -> dict[Topic, object]:
+        """Read each topic once after a write, however many tasks compare it."""
+        state_version = reader.version()  # Read this first, so that a commit during the queries is detected next time.
+        if state_version != self._state_version or len(self._versions) > MAX_KEPT_VERSIONS:
+            self._state_version = state_version
+            self._versions.clear()
+
+        if unread := [topic for topic in topics if topic not in self._versions]:
+            with reader.snapshot() as txn:
+                for topic in unread:
+                    self._versions[topic] = _read_version(txn, topic)
+        return {topic: self._versions[topic] for topic in topics}
 
     @contextmanager
     def waking(self, subscription: Subscription) -> Iterator[None]:
         """Wake `subscription` if its topics have changed already, or if they change during the block."""
         self._wake_changed([subscription])
         self._waiting.add(subscription)
+        if self._follower and self._resources_only and subscription.has_queries:
+            self._follower.cancel()
+            self._follower = None
+            self._resources_only = False
         if self._follower is None or self._follower.done():
             self._follower = asyncio.create_task(self._follow_server(), name="state-watch")
         try:
@@ -162,20 +183,22 @@ class StateWatch:
             self._waiting.discard(subscription)
 
     async def _follow_server(self) -> None:
-        seen: Progress | None = None
         while self._waiting:
+            self._resources_only = not any(subscription.has_queries for subscription in self._waiting)
             try:
-                progress = await self._source.next_progress(seen)
+                progress = await self._source.next_progress(self._seen, resources_only=self._resources_only)
             except ConsensusError:
                 progress = None
+            self._resources_only = False
 
             # A server that fails may have applied entries that it did not report.
-            if progress is None or progress != seen:
-                seen = progress
+            if progress is None or progress != self._seen:
+                self._seen = progress
                 self._set_leadership(progress.leadership if progress else LeaderStatus())
                 self._wake_changed(self._waiting)
                 await asyncio.sleep(self.interval_seconds)
 
+        self._seen = None
         self._close_reader()  # An unused reader would keep a replaced database on the disk.
 
     def _set_leadership(self, leadership: LeaderStatus) -> None:
@@ -203,6 +226,7 @@ class StateWatch:
         if self._reader:
             self._reader.close()
             self._reader = None
+            self._versions.clear()
 
 
 class Subscription:
@@ -213,6 +237,7 @@ class Subscription:
 
     def __init__(self, watch: StateWatch, topics: Collection[Topic]) -> None:
         self.seen = watch.versions(topics)
+        self.has_queries = any(map(callable, topics))
         self.has_changed = asyncio.Event()
         self._watch = watch
         self._woken = asyncio.Event()

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from consensus.model.names import Digest
 from consensus.state.read.tombstones import NO_REPOSITORY, RENAME
 
+RESOURCES_MOD_INDEX = "SELECT coalesce(max(mod_index), 0) FROM resource_kinds"
 META = (
     "SELECT applied, catalog_mod_index, lease_holders_mod_index, compacted_index, cluster_version,"
     " (SELECT coalesce(max(mod_index), 0) FROM resource_kinds) FROM meta"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from hashlib import sha256
 from urllib.parse import parse_qs
 
 import msgspec
@@ -25,6 +26,7 @@ from node.auth.mirror_clients import MirrorRequest
 from node.auth.principal import Principal
 from node.auth.providers.identity import AuthorizationPending
 from node.auth.providers.kinds import WORKLOAD_IDENTITY
+from node.auth.recent_tokens import RecentTokens, TokenReply
 from node.auth.state import AccessState
 from node.errors import ContentTooLarge
 from node.http.errors import BodyTimeout, MalformedRequest
@@ -59,6 +61,7 @@ class TokenIssuer:
     def __init__(self, auth: RbacAuthenticator, registry: Registry) -> None:
         self._auth = auth
         self._registry = registry
+        self._recent = RecentTokens()
 
     async def __call__(self, request: Request) -> Response:
         """Check the request's credentials, if any, and issue a token for the allowed part of the requested scopes."""
@@ -106,14 +109,35 @@ class TokenIssuer:
     def try_issue(self, method: str, encoded_form: bytes, header: bytes | None, address: str) -> bytes | None:
         """See `TokenEndpoint.try_issue`. This serves anonymous clients and the keys of local accounts."""
         auth = self._auth
+        state = auth.try_state()
+        if state is None:
+            return None
+
+        request_key = sha256(b"%b %b\n%b" % (method.encode(), header or b"", encoded_form)).digest()
+        reply = self._recent.get(state, request_key) or self._try_sign(state, method, encoded_form, header, address)
+        if reply is None or self._needs_default_upstream(reply.requested):
+            return None
+        principal = reply.principal
+        if not principal.allows_address(address) or auth.is_throttled(principal, address):
+            return None
+
+        self._recent.put(request_key, reply)
+        if principal.account:
+            auth.logins.record_key_login(principal, address)
+        auth.record_request(principal, address)
+        return reply.body
+
+    def _try_sign(
+        self, state: AccessState, method: str, encoded_form: bytes, header: bytes | None, address: str
+    ) -> TokenReply | None:
+        auth = self._auth
         try:
             form = _parse_form(encoded_form)
             scopes = tokens.parse_scopes(form.get("scope", ()))
             grant_type, fields = _grant(method, header, form)
         except MalformedRequest, InvalidCredentials:
             return None
-        state = auth.try_state()
-        if state is None or len(scopes) > MAX_FAST_SCOPES or self._needs_default_upstream(scopes):
+        if len(scopes) > MAX_FAST_SCOPES or self._needs_default_upstream(scopes):
             return None
 
         secret = _secret(fields)
@@ -127,11 +151,8 @@ class TokenIssuer:
         if issued is None:
             return None
 
-        if grant_type:
-            auth.logins.record_key_login(principal, address)
-        auth.record_request(principal, address)
         auth.remember_issued(state, issued)
-        return _encode_body(issued)
+        return TokenReply(principal, scopes, issued, _encode_body(issued))
 
     def _needs_default_upstream(self, scopes: list[tokens.AccessEntry]) -> bool:
         if not self._registry.upstreams.has_default():

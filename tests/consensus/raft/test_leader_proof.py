@@ -68,12 +68,24 @@ def transfer_leadership(cluster: SimulatedCluster, old: str, new: str) -> None:
 def test_heartbeats_confirm_leadership_as_of_their_send_time(cluster: SimulatedCluster) -> None:
     last = 0.0
     for _ in range(10):
-        cluster.run(TIMING.heartbeat + STEP_SECONDS)
+        cluster.run(TIMING.idle_heartbeat + STEP_SECONDS)
         proof = leader_proof(cluster)
         assert proof.confirmed_at > last
-        assert boottime(cluster) - proof.confirmed_at <= TIMING.heartbeat + 4 * STEP_SECONDS
+        assert boottime(cluster) - proof.confirmed_at <= TIMING.idle_heartbeat + 4 * STEP_SECONDS
         last = proof.confirmed_at
     assert cluster.members["b"].core.leader_proof is cluster.members["c"].core.leader_proof is None
+
+
+def test_heartbeats_are_less_frequent_only_while_a_majority_responds(cluster: SimulatedCluster) -> None:
+    leader = cluster.members["a"].core
+    cluster.run(1)
+    first_round = leader.round
+    cluster.run(10 * TIMING.idle_heartbeat)
+    assert leader.round - first_round in (9, 10)
+
+    cluster.isolate("a")
+    assert cluster.run(1, lambda: leader.round >= first_round + 12)
+    assert leader.next_heartbeat_at - leader.inbox_drained_at <= TIMING.heartbeat + STEP_SECONDS
 
 
 def test_no_confirmation_before_committing_in_the_current_term(tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 
 import grpc
@@ -126,7 +127,9 @@ def test_new_stream_replaces_an_old_stream_that_is_still_open(manual_clock: Manu
         for n in (1, 2, 3):
             assert sender.send("b", n)
         assert receiver_blocked.wait(30)
-        manual_clock.now += 5 * heartbeat  # The heartbeats are stuck behind message 1.
+        manual_clock.now += heartbeat  # The next heartbeat is stuck behind message 1.
+        sender.transport._links["b"].tick(manual_clock.now)
+        manual_clock.now += 4 * heartbeat
         sender.recorder.wait(lambda: ("b", False) in sender.recorder.links)
         sender.wait_linked("b")
         assert sender.send("b", 4)
@@ -215,8 +218,9 @@ def test_unresponsive_link_goes_down_within_three_to_six_heartbeats_and_recovers
         sender = cluster["a"]
         eventually(lambda: sender.transport.round_trip_seconds("b") is not None)
         cluster.relays["b"].freeze()
-        manual_clock.now += 3 * heartbeat
-        sender.transport._links["b"].tick(manual_clock.now)
+        for _ in range(3):
+            manual_clock.now += heartbeat
+            sender.transport._links["b"].tick(manual_clock.now)
         assert sender.recorder.links == [("b", True)]
         manual_clock.now += 3 * heartbeat
         sender.recorder.wait(lambda: ("b", False) in sender.recorder.links)
@@ -227,6 +231,36 @@ def test_unresponsive_link_goes_down_within_three_to_six_heartbeats_and_recovers
         cluster["b"].recorder.wait(lambda: cluster["b"].recorder.values_from("a") == [1])
 
 
+@pytest.mark.parametrize(
+    ("messages", "peer_silence", "all_silence", "heartbeats"),
+    [
+        pytest.param(5, 0.3, 0.3, 2, id="the peer responds"),
+        pytest.param(0, 5.0, 0.3, 2, id="the members have nothing to send each other"),
+        pytest.param(2, 5.0, 0.3, 22, id="the peer does not respond"),
+        pytest.param(0, 5.0, 5.0, 22, id="no member is heard"),
+    ],
+)
+def test_link_sends_a_heartbeat_in_every_interval_only_while_it_is_in_doubt(
+    manual_clock, messages, peer_silence, all_silence, heartbeats
+):
+    with transport_cluster("a", "b", heartbeat=1000.0) as cluster:
+        link = cluster["a"].transport._links["b"]
+        attempt = link._attempt
+
+        def pass_interval(*silences):
+            eventually(lambda: attempt.awaited_since is None)
+            manual_clock.now += 1000.0
+            link.tick(manual_clock.now, *(1000.0 * silence for silence in silences))
+
+        pass_interval(5.0, 5.0)  # The second round trip confirms the first one.
+        eventually(lambda: attempt.pong_count == 2)
+        for _ in range(22):
+            attempt.messages_since_ping = messages
+            pass_interval(peer_silence, all_silence)
+        eventually(lambda: attempt.awaited_since is None)
+        assert attempt.pong_count == 2 + heartbeats
+
+
 def test_slow_link_does_not_time_out(manual_clock: ManualClock) -> None:
     """The backlog takes five heartbeat intervals to arrive, and periodic heartbeats are queued behind it."""
     with transport_cluster("a", "b", heartbeat=1.0) as cluster:
@@ -234,7 +268,7 @@ def test_slow_link_does_not_time_out(manual_clock: ManualClock) -> None:
 
         def receive_slowly(peer: str, message: dict[str, object]) -> None:
             assert all_queued.wait(30)
-            eventually(lambda: manual_clock.now - link._attempt.last_reply_at < 2)  # Wait for replies in flight.
+            eventually(lambda: manual_clock.now - (link._attempt.awaited_since or math.inf) < 2)  # Replies in flight.
             manual_clock.now += 5 / 40
             link.tick(manual_clock.now)
 

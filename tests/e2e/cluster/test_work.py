@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -12,7 +12,7 @@ from contextlib import closing
 import httpx
 import pytest
 
-from chaos.harness import access, oci
+from chaos.harness import access, oci, procfs
 from chaos.harness.cluster import ProcessCluster
 from chaos.harness.images import CONFIG, LAYER, build_manifest, descriptor_of, digest_of
 from consensus.model.names import Digest
@@ -112,6 +112,31 @@ def assert_within_budget_of_copies(*members: Work) -> None:
     assert 2 * BLOBS * COUNTED <= receivers["gateway", "fsync"] <= 2 * BLOBS * COUNTED + 10
     assert receivers["gateway", "job"] <= 3 * BLOBS * COUNTED
     assert receivers["replicator", "fsync"] == 0
+
+
+def test_idle_metadata_servers_wake_up_rarely(cluster):
+    """Each count covers five seconds, which is the longest period of the log. Work from the start only delays it."""
+    pids = [
+        pid
+        for member in MEMBERS
+        for pid in cluster[member].pids()
+        if procfs.command_line(pid).startswith(b"meridian: metadata")
+    ]
+    samples = deque(maxlen=11)
+
+    def is_within_budget():
+        time.sleep(0.5)
+        samples.append((time.monotonic(), [procfs.wake_ups(pid) for pid in pids]))
+        (started_at, before), (ended_at, after) = samples[0], samples[-1]
+        if len(samples) < samples.maxlen:
+            return False
+        *followers, leader = sorted(
+            (new - old) / (ended_at - started_at) for old, new in zip(before, after, strict=True)
+        )
+        print(followers, leader)
+        return len(followers) == 2 and 0 < max(followers) <= 150 and leader <= 250
+
+    eventually(is_within_budget)
 
 
 def test_work_of_a_push_stays_within_its_budget_as_the_state_grows(

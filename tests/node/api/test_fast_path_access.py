@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
+from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 from urllib.parse import urlencode
 
 import httpx
@@ -20,7 +22,7 @@ from joserfc.jwk import ECKey
 from chaos.harness.access import binding
 from consensus.model.names import RepositoryName
 from consensus.system import clock
-from node.auth import tokens
+from node.auth import login, tokens
 from node.auth.key_uses import KeyUses
 from node.load.gateway import GatewayQueue
 from node.load.pulls import PullQueue
@@ -200,6 +202,44 @@ async def test_pulls_and_tag_lists_with_a_new_token(paths: Paths, monkeypatch: p
     for target, method in ((MANIFEST, "HEAD"), (MANIFEST, "GET"), (TAGS, "GET"), (f"{TAGS}?n=1&last=a", "GET")):
         assert await paths.compare(target, token, method) == (200, True)
     assert await paths.compare(MANIFEST, token, "DELETE") == (401, False)
+
+
+async def test_thousand_pulls_with_one_key_share_a_token_and_are_all_audited(paths, monkeypatch):
+    spies = {name: Mock(wraps=getattr(tokens, name)) for name in ("encode", "decode")}
+    for name, spy in spies.items():
+        monkeypatch.setattr(tokens, name, spy)
+    hash_key = Mock(wraps=login.hash_key)
+    monkeypatch.setattr(login, "hash_key", hash_key)
+    paths.node.audited.clear()
+
+    form = password_form(*paths.robot, client_id="containerd-client", scope="repository:a:pull")
+    for _ in range(1000):  # The clock stands still.
+        token = (await paths.send("/token", None, "POST", form)).json()["token"]
+        assert (await paths.send(MANIFEST, {"authorization": f"Bearer {token}"})).status_code == 200
+
+    assert (spies["encode"].call_count, spies["decode"].call_count, hash_key.call_count) == (1, 0, 1)
+    await until(lambda: len(paths.node.audited) == 2000)
+    assert Counter(record[0] for record in paths.node.audited) == {"login.succeeded": 1000, "manifest.pulled": 1000}
+
+
+async def test_token_is_shared_only_briefly_and_only_for_pulls(paths, monkeypatch):
+    async def two_tokens(target):
+        return {(await paths.send(target, paths.robot)).json()["token"] for _ in range(2)}
+
+    (first,) = await two_tokens(TOKEN)
+    assert len(await two_tokens("/token?scope=registry:api:*")) == 2
+    assert len(await two_tokens(f"{TOKEN}&offline_token=true")) == 2
+    assert (await paths.send(TOKEN, (paths.robot[0], paths.robot[1][:-1] + "!"))).status_code == 401
+    advance_wall_clock(monkeypatch, 2)
+    assert first not in await two_tokens(TOKEN)
+
+
+async def test_shared_token_is_not_sent_to_an_address_that_may_not_use_the_key(paths):
+    await paths.node.admin.apply(document("Robot", "ci", {"allowed_networks": ["10.0.0.0/8"]}))
+    issuer = paths.node.registry_app._context.access.issue_token
+    request = ("POST", password_form(*paths.robot, scope="repository:a:pull"), None)
+    assert issuer.try_issue(*request, "10.0.0.1") == issuer.try_issue(*request, "10.0.0.2") is not None
+    assert issuer.try_issue(*request, "192.0.2.1") is None
 
 
 async def test_token_that_this_gateway_has_not_seen_uses_the_fast_path(paths: Paths) -> None:

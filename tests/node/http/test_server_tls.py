@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+import gc
 import mmap
 import socket
 import ssl
 import tracemalloc
+import weakref
 from collections.abc import AsyncIterator
 from pathlib import Path
 from unittest.mock import Mock
@@ -77,6 +79,22 @@ def read_available(client: ssl.SSLSocket) -> bytes:
 async def send_file_at_once(scope: Scope, receive: Receive, send: Send) -> None:
     await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"%d" % len(FILE))]})
     await send({"type": "http.response.body", "body": FILE})
+
+
+@on_uvloop
+async def test_closed_connection_frees_its_buffers_without_the_cycle_collector(tmp_path):
+    async with serving(tmp_path) as (service, client):
+        await client.send(GET)
+        await client.reader.readuntil(b"\r\n\r\n")
+        (tls_state,) = [
+            weakref.ref(opened.transport.get_extra_info("ssl_object")) for opened in service.server.connections
+        ]
+        gc.disable()
+        try:
+            client.close()
+            await until(lambda: tls_state() is None)
+        finally:
+            gc.enable()
 
 
 @on_manual_clock

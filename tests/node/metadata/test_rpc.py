@@ -66,7 +66,7 @@ class FakeBackend:
     async def sync(self) -> int:
         return 42
 
-    async def next_progress(self, seen: Progress | None) -> Progress:
+    async def next_progress(self, seen: Progress | None, *, resources_only: bool = False) -> Progress:
         return Progress(self.applied, LeaderStatus())
 
     async def wait_stable(self, index: int) -> None:

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 from dataclasses import dataclass
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -33,7 +34,7 @@ class Node:
 
 
 class FailingServer:
-    async def next_progress(self, seen: Progress | None) -> Progress:
+    async def next_progress(self, seen: Progress | None, *, resources_only: bool = False) -> Progress:
         raise LogUnavailable("no response")
 
 
@@ -56,6 +57,27 @@ async def test_only_a_change_to_the_topic_wakes(node: Node, topic: Topic) -> Non
 
         await node.write("Toy", spec=None)
         await until(waiting.done)
+
+
+async def test_process_that_waits_only_for_resources_is_not_woken_by_other_writes(node, monkeypatch):
+    monkeypatch.setattr("node.metadata.service.seconds_to_tick", lambda _: 3600)
+    await node.write("Toy")
+    server = node.watch._source
+    calls = AsyncMock(wraps=server.next_progress)
+    monkeypatch.setattr(server, "next_progress", calls)
+
+    async with in_background(node.watch.subscribe("Toy").wait()) as for_toy:
+        await until(lambda: calls.call_count == 2)
+        for number in range(20):
+            await server.register(f"proposer-{number}")
+        assert calls.call_count == 2
+
+        async with in_background(node.watch.subscribe(ANY_WRITE).wait()) as for_any_write:
+            await server.register("another")
+            await until(for_any_write.done)
+        assert not for_toy.done()
+        await node.write("Toy", spec=None)
+        await until(for_toy.done)
 
 
 async def test_change_while_the_subscriber_is_busy_ends_its_next_wait(node: Node) -> None:

@@ -87,7 +87,7 @@ class FakeMetadata:
     polls: int = 0
     syncs: int = 0
 
-    async def next_progress(self, seen: Progress | None) -> Progress:
+    async def next_progress(self, seen: Progress | None, *, resources_only: bool = False) -> Progress:
         self.polls += 1
         if self.current is None:
             raise LogUnavailable("no response")

@@ -157,6 +157,7 @@ class LeaseService:
         self._loop = asyncio.get_running_loop()
         self._failed: asyncio.Future[Exception] = self._loop.create_future()
         self._tick_loop = TickLoop(self._tick)
+        self._was_grant_attached = False
         self._stable_waiters: dict[asyncio.Future[None], int] = {}
         last_confirmed = last_confirmed_file.read(clock.boottime(), clock.wall_ms())
         self._ticker = LeaseTicker(
@@ -189,10 +190,14 @@ class LeaseService:
         return asyncio.shield(self._failed)
 
     @property
-    def lease_age_seconds(self) -> float:
-        """The time since the confirmation on which this node's lease rests, or infinity if it has no lease."""
+    def heartbeat_age_seconds(self) -> float:
+        """The time since the log's own messages last confirmed this node's lease, or infinity."""
         now = clock.boottime()
-        return now - self._holder.last_confirmed_at if self._holder.has_lease(now) else float("inf")
+        status = self._log.status
+        is_confirmed_by_log = status.heartbeat_at is not None and (status.is_leader or self._was_grant_attached)
+        if not is_confirmed_by_log or not self._holder.has_lease(now):
+            return float("inf")
+        return now - self._holder.last_confirmed_at
 
     async def stable_at(self, index: int) -> None:
         """Wait until the stable index reaches `index`."""
@@ -361,6 +366,8 @@ class LeaseService:
         message = decode(data)
         if not isinstance(message, LeaseGrant | StableIndex):
             raise InvalidMessage("expected a lease grant or a stable index from the leader")
+        if isinstance(message, LeaseGrant):
+            self._was_grant_attached = message.is_attached
         self._ticker.on_grantor_message(message)
 
     def _on_attachment(self, member: str, data: bytes) -> None:

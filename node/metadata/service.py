@@ -98,7 +98,7 @@ class QuorumGuard:
 SYNC_TIMEOUT_SECONDS = 4.0  # Shorter than a gateway's RPC timeout.
 MAX_PROPOSAL_SECONDS = 20.0  # A proposal outlives its call for at most this long. Longer than a proposer's deadline.
 CHECK_SECONDS = 1.0
-READ_INDEX_SECONDS = 5.0  # A lease can stand in for the checks, but only a read index shows that the log responds.
+MAX_HEARTBEAT_AGE_SECONDS = 1.5  # A lease that the heartbeats have renewed this recently replaces a check.
 RETRY_SECONDS = 0.1
 HEALTH_SECONDS = 0.25  # The interval between updates of the state behind /healthz.
 CAUGHT_UP_TTL_SECONDS = 6.0  # Long enough that an election between nearby members does not clear the caught-up flag.
@@ -118,8 +118,8 @@ class StableIndexTracker(Protocol):
     """
 
     @property
-    def lease_age_seconds(self) -> float:
-        """The time since the confirmation on which the node's lease rests, or infinity if it has no lease."""
+    def heartbeat_age_seconds(self) -> float:
+        """The time since the log's own messages last confirmed the node's lease, or infinity."""
 
     async def stable_at(self, index: int) -> None:
         """Wait until the stable index has reached `index`."""
@@ -153,7 +153,6 @@ class MetadataService:
         self._sync_seconds = sync_seconds
         self._coalescer = Coalescer(self._sync_once, max_concurrent=_MAX_CONCURRENT_SYNCS)
         self._confirmed_at = float("-inf")
-        self._read_index_at = float("-inf")  # The start of the last check that got a read index.
         self._health = QuorumHealth()
         self._progress_waiters: dict[asyncio.Timeout, LeaderStatus] = {}  # With the leadership that each has seen.
         self._proposals: dict[tuple[int, int], asyncio.Task[CommandResult]] = {}  # By proposer and sequence number.
@@ -329,10 +328,9 @@ class MetadataService:
     async def _check(self) -> str:
         """Confirm that the node has caught up. Return "" on success, otherwise the reason for the failure."""
         started_at = clock.monotonic()
-        lease_age_seconds = self._stability.lease_age_seconds if self._stability else float("inf")
-        is_log_responding = started_at - self._read_index_at < READ_INDEX_SECONDS and self._replica.status.quorum
-        if is_log_responding and lease_age_seconds < 1.5 * CHECK_SECONDS:
-            self._confirmed_at = max(self._confirmed_at, started_at - lease_age_seconds)
+        age_seconds = self._stability.heartbeat_age_seconds if self._stability else float("inf")
+        if age_seconds < MAX_HEARTBEAT_AGE_SECONDS and self.caught_up and self._replica.status.quorum:
+            self._confirmed_at = max(self._confirmed_at, started_at - age_seconds)
             return ""
 
         try:
@@ -341,7 +339,7 @@ class MetadataService:
             return self._replica.status.joining or str(error)
         if joining := self._replica.status.joining:
             return joining
-        self._confirmed_at = self._read_index_at = started_at
+        self._confirmed_at = started_at
         return ""
 
     def _publish_status(self, reason: str) -> None:

@@ -309,8 +309,8 @@ def _preload(modules: Sequence[str], connection: socket.socket) -> None:
         connection.recv(_MAX_REQUEST_BYTES)  # Exiting with an unread request would reset the socket.
         connection.send(failure_report(error))
         sys.exit(1)
-    gc.collect()
-    gc.freeze()  # Pages stay shared with the children as long as the garbage collector does not write to them.
+    # Pages stay shared while no child writes to them. A collection here would leave holes for new objects in many.
+    gc.freeze()
     gc.enable()
 
 

@@ -1,4 +1,4 @@
-"""Decides which lease requests travel with the heartbeats of an idle log, instead of on the lease stream (decision 72).
+"""Decides which lease requests travel with the heartbeats of an idle log, instead of on the lease stream (decision 74).
 
 Such a request is made just before a heartbeat arrives, and leaves with its acknowledgement. The grant comes with the
 next heartbeat. Whatever a write waits for uses the stream, and so does the request after one that got no reply.

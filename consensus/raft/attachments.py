@@ -1,4 +1,4 @@
-"""Small messages of the lease service that travel inside the next Raft message to a member (decision 72)."""
+"""Small messages of the lease service that travel inside the next Raft message to a member (decision 74)."""
 
 from __future__ import annotations
 

@@ -28,9 +28,14 @@ def put(path: Path | str, content: bytes, *, mode: int = 0o600) -> None:
     """
     temp_path = f"{path}{TEMPORARY_SUFFIX}"  # Each pushed blob writes such a file, and a Path takes longer than that.
     # An existing file is shortened only after the write, so that it keeps its blocks.
-    with open(os.open(temp_path, os.O_WRONLY | os.O_CREAT | getattr(os, "O_BINARY", 0), mode), "wb") as file:
-        file.write(content)
-        file.truncate()
-        disk.sync_file(file.fileno())
+    descriptor = os.open(temp_path, os.O_WRONLY | os.O_CREAT | getattr(os, "O_BINARY", 0), mode)
+    try:  # A file object would make four more system calls, each of which hands the interpreter to another thread.
+        unwritten = memoryview(content)
+        while unwritten:
+            unwritten = unwritten[os.write(descriptor, unwritten) :]
+        os.ftruncate(descriptor, len(content))
+        disk.sync_file(descriptor)
+    finally:
+        os.close(descriptor)
     os.replace(temp_path, path)
     disk.sync_directory(os.path.dirname(path) or os.curdir)

@@ -8,7 +8,7 @@ Heartbeats are sent on the same stream as messages, so a reply shows that all ea
 link, megabytes may be in flight ahead of a heartbeat, so an extra heartbeat follows every HEARTBEAT_BYTES. A link
 is down once a heartbeat has waited for DEAD_HEARTBEATS heartbeat intervals without any reply.
 
-Every frame wakes several threads of gRPC on both sides (decision 72), so a link sends a heartbeat in each interval only
+Every frame wakes several threads of gRPC on both sides (decision 74), so a link sends a heartbeat in each interval only
 while there is a reason to doubt it. Otherwise it sends one in CALM_HEARTBEATS intervals, to measure the round trip.
 """
 

@@ -97,12 +97,9 @@ class UploadState:
         """
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o640)
         try:
-            content = self.encode()
-            try:
-                _write(descriptor, content[_HEADER_BYTES:], _HEADER_BYTES)
-            except OSError:
-                content = replace(self, parts=None).encode()
-            _write(descriptor, content[:_HEADER_BYTES], 0)
+            _write(descriptor, self.encode())
+        except OSError:
+            _write(descriptor, replace(self, parts=None).encode()[:_HEADER_BYTES])
         finally:
             os.close(descriptor)
 
@@ -136,6 +133,6 @@ def _checksum(parts: bytes) -> bytes:
     return new_hasher(parts).digest(_CHECKSUM_BYTES)
 
 
-def _write(descriptor: int, content: bytes, position: int) -> None:
-    if content and os.pwrite(descriptor, content, position) != len(content):
+def _write(descriptor: int, content: bytes) -> None:
+    if os.pwrite(descriptor, content, 0) != len(content):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

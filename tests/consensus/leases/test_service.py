@@ -19,6 +19,7 @@ from consensus.leases.shared_status import LeaseStatus, LeaseStatusReader, Lease
 from consensus.leases.streams import LeaseRequestInbox, LeaseServer
 from consensus.raft.core import RaftCore
 from consensus.system import clock
+from consensus.version import ATTACHED_RENEWALS_VERSION
 from tests.support.consensus.lease_cluster import BOOT, DEADLINE_SECONDS, LeaseCluster, nodes
 from tests.support.waiting import until
 
@@ -86,6 +87,20 @@ async def test_all_nodes_join_the_roster_and_keep_renewing_their_leases(cluster:
 
 
 @pytest.mark.slow
+async def test_heartbeats_of_an_idle_log_renew_the_leases_and_a_write_does_not_wait_for_them(cluster):
+    for node in cluster.nodes.values():
+        node.log.follow_cluster_version(lambda: ATTACHED_RENEWALS_VERSION)
+    await until(lambda: all(node.leases.heartbeat_age_seconds < LEASE_SECONDS for node in cluster.nodes.values()))
+
+    for node in cluster.nodes.values():
+        node.log.attachments.put = lambda _member, _data: None  # From now on, only the streams can report and renew.
+    lost_at = clock.boottime()
+    writer = next(iter(cluster.nodes.values()))
+    await writer.leases.stable_at(await writer.replica.register("writer"))
+    statuses = lambda: [node.leases.report.lease_status for node in cluster.nodes.values()]  # noqa: E731
+    await until(lambda: all(status.last_confirmed_at > lost_at + 1 for status in statuses()))
+
+
 async def test_acknowledged_write_is_applied_on_every_lease_holder(cluster: LeaseCluster) -> None:
     for number in range(30):
         result = await cluster["abc"[number % 3]].propose(number)

@@ -133,7 +133,6 @@ def test_idle_metadata_servers_wake_up_rarely(cluster):
         *followers, leader = sorted(
             (new - old) / (ended_at - started_at) for old, new in zip(before, after, strict=True)
         )
-        print(followers, leader)
         return len(followers) == 2 and 0 < max(followers) <= 150 and leader <= 250
 
     eventually(is_within_budget)

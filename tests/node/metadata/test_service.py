@@ -119,6 +119,7 @@ class FakeStableIndex:
 
     def __init__(self) -> None:
         self.stable = 0
+        self.heartbeat_age_seconds = float("inf")
         self.awaited_indexes: list[int] = []
         self.advanced = asyncio.Event()
         self.read_indexes: list[tuple[float, int]] = []
@@ -130,6 +131,17 @@ class FakeStableIndex:
 
     def on_read_index(self, requested_at: float, index: int) -> None:
         self.read_indexes.append((requested_at, index))
+
+
+async def test_lease_that_the_heartbeats_renew_replaces_every_check_but_the_first(tmp_path):
+    async with open_replica(tmp_path) as (_, replica):
+        tracker = FakeStableIndex()
+        service = MetadataService(replica, tracker)
+        read_indexes = []
+        for tracker.heartbeat_age_seconds in (0.5, 0.5, 0.9, 2.0, float("inf")):
+            assert await service._check() == ""
+            read_indexes.append(len(tracker.read_indexes))
+        assert read_indexes == [1, 1, 1, 2, 3]
 
 
 async def test_retry_of_a_slow_proposal_adds_no_entry(tmp_path: Path) -> None:

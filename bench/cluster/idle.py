@@ -129,9 +129,17 @@ async def measure(directory: Path, blobs: int, *, settle_seconds: float, seconds
             print(f"set up {blobs:,} blobs in {clock.monotonic() - started:.0f} s, in {directory}", flush=True)
 
             await asyncio.sleep(settle_seconds)
-            return await sample(cluster, seconds)
+            members = await sample(cluster, seconds)
+            print(describe_memory(cluster), flush=True)
+            return members
         finally:
             await cluster.close()
+
+
+def describe_memory(cluster: ProcessCluster) -> str:
+    """Return the memory of each member's processes together (PSS)."""
+    sizes = {member: sum(map(procfs.pss_bytes, node.pids())) for member, node in cluster.nodes.items()}
+    return "memory: " + ", ".join(f"{member} {size_bytes / 2**20:.0f} MiB" for member, size_bytes in sizes.items())
 
 
 def format_table(members: dict[str, CpuPercent]) -> str:

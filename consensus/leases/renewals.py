@@ -1,7 +1,8 @@
 """Decides which lease requests travel with the heartbeats of an idle log, instead of on the lease stream (decision 74).
 
 Such a request is made just before a heartbeat arrives, and leaves with its acknowledgement. The grant comes with the
-next heartbeat. Whatever a write waits for uses the stream, and so does the request after one that got no reply.
+next heartbeat. Whatever a write waits for uses the stream, and so does the request after one that got no reply
+in the way that it was sent.
 """
 
 from __future__ import annotations
@@ -23,12 +24,13 @@ class RenewalSchedule:
 
     def __init__(self) -> None:
         self._previous: LeaseRequest | None = None
+        self._was_attached = False
         self._granted_nonce = 0
         self._stream_replied_at = NEVER
 
     def on_grant(self, now: float, grant: LeaseGrant) -> None:
         """Record the grantor's reply."""
-        if grant.lease_seconds is not None:
+        if grant.lease_seconds is not None and grant.is_attached == self._was_attached:
             self._granted_nonce = grant.nonce
         if not grant.is_attached:
             self._stream_replied_at = now
@@ -39,8 +41,12 @@ class RenewalSchedule:
 
     def should_attach(self, now: float, request: LeaseRequest, heartbeat_at: float | None) -> bool:
         """Return whether a request may wait for a heartbeat. Call this once for each request."""
-        previous = self._previous
+        self._was_attached = self._may_wait(now, request, heartbeat_at)
         self._previous = request
+        return self._was_attached
+
+    def _may_wait(self, now: float, request: LeaseRequest, heartbeat_at: float | None) -> bool:
+        previous = self._previous
         if previous is None or previous.nonce != self._granted_nonce or not _has_heartbeats(now, heartbeat_at):
             return False
 

@@ -10,7 +10,7 @@ import logging
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Protocol
 
@@ -157,7 +157,7 @@ class LeaseService:
         self._loop = asyncio.get_running_loop()
         self._failed: asyncio.Future[Exception] = self._loop.create_future()
         self._tick_loop = TickLoop(self._tick)
-        self._was_grant_attached = False
+        self._was_reply_attached = False
         self._stable_waiters: dict[asyncio.Future[None], int] = {}
         last_confirmed = last_confirmed_file.read(clock.boottime(), clock.wall_ms())
         self._ticker = LeaseTicker(
@@ -194,7 +194,7 @@ class LeaseService:
         """The time since the log's own messages last confirmed this node's lease, or infinity."""
         now = clock.boottime()
         status = self._log.status
-        is_confirmed_by_log = status.heartbeat_at is not None and (status.is_leader or self._was_grant_attached)
+        is_confirmed_by_log = status.heartbeat_at is not None and (status.is_leader or self._was_reply_attached)
         if not is_confirmed_by_log or not self._holder.has_lease(now):
             return float("inf")
         return now - self._holder.last_confirmed_at
@@ -305,9 +305,10 @@ class LeaseService:
         self._client.set_leader(None if leader and self._authenticator.link_delay(leader) == CUT else leader)
 
     def _send_request(self, leader: str, request: LeaseRequest) -> None:
-        if request.is_attached:
-            self._log.attachments.put(leader, encode(request))
-        else:
+        # A stream that has been idle may have died unnoticed. Until it responds, a heartbeat carries a copy.
+        if request.is_attached or self._was_reply_attached:
+            self._log.attachments.put(leader, encode(replace(request, is_attached=True)))
+        if not request.is_attached:
             self._send(leader, partial(self._client.send, encode(request)))
 
     def _send_to_holder(self, member: str, message: LeaseGrant | StableIndex) -> None:
@@ -366,8 +367,7 @@ class LeaseService:
         message = decode(data)
         if not isinstance(message, LeaseGrant | StableIndex):
             raise InvalidMessage("expected a lease grant or a stable index from the leader")
-        if isinstance(message, LeaseGrant):
-            self._was_grant_attached = message.is_attached
+        self._was_reply_attached = isinstance(message, LeaseGrant) and message.is_attached
         self._ticker.on_grantor_message(message)
 
     def _on_attachment(self, member: str, data: bytes) -> None:

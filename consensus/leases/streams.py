@@ -35,6 +35,7 @@ class LeaseRequestInbox:
         self._on_request = on_request
         self._lock = threading.Lock()
         self._requests: dict[str, LeaseRequest] = {}
+        self._newest: dict[str, LeaseRequest] = {}  # Including those that have been taken.
 
     def put(self, member: str, data: bytes) -> None:
         """Decode and store a member's request. Thread-safe.
@@ -46,11 +47,11 @@ class LeaseRequestInbox:
         if not isinstance(request, LeaseRequest) or request.node != member:
             raise InvalidMessage("the message is not a lease request from the calling member")
         with self._lock:
-            waiting = self._requests.get(member)
-            # A request on a stream that has been replaced can arrive after one on the new stream.
-            is_overtaken = waiting and waiting.incarnation == request.incarnation and waiting.nonce > request.nonce
-            if not is_overtaken:
-                self._requests[member] = request
+            newest = self._newest.get(member)
+            # The copy in a heartbeat, or a request on a stream that has been replaced, can arrive late.
+            if newest and newest.incarnation == request.incarnation and newest.nonce >= request.nonce:
+                return
+            self._requests[member] = self._newest[member] = request
         self._on_request()
 
     def take(self) -> list[LeaseRequest]:

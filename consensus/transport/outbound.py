@@ -6,7 +6,7 @@ back-off of the previous one.
 
 Heartbeats are sent on the same stream as messages, so a reply shows that all earlier messages got through. On a slow
 link, megabytes may be in flight ahead of a heartbeat, so an extra heartbeat follows every HEARTBEAT_BYTES. A link
-is down once a heartbeat has waited for DEAD_HEARTBEATS heartbeat intervals without any reply.
+counts as alive if it can carry that many bytes within DEAD_HEARTBEATS heartbeat intervals.
 
 Every frame wakes several threads of gRPC on both sides (decision 74), so a link sends a heartbeat in each interval only
 while there is a reason to doubt it. Otherwise it sends one in CALM_HEARTBEATS intervals, to measure the round trip.
@@ -40,7 +40,7 @@ QUEUE_BYTES = 32 * 1024 * 1024
 QUEUE_MESSAGES = 8192
 MIN_BACKOFF_SECONDS = 0.05
 MAX_BACKOFF_SECONDS = 1.0
-DEAD_HEARTBEATS = 3
+DEAD_HEARTBEATS = 4
 CALM_HEARTBEATS = 11
 SILENT_HEARTBEATS = 0.8  # A shorter silence gives no reason for doubt. It is longer than Raft's idle heartbeat.
 # Heartbeat intervals allowed for DNS, TCP, TLS and the handshake, which take four round trips of up to a second.
@@ -152,16 +152,16 @@ class _Attempt:
             self._ready.notify()
             return True
 
-    def ping(self, now: float) -> None:
+    def ping(self, awaited_since: float) -> None:
         with self._ready:
             self._ping_due = True
             self.messages_since_ping = 0
-            self._await_reply(now)
+            self._await_reply(awaited_since)
             self._ready.notify()
 
-    def _await_reply(self, now: float) -> None:
+    def _await_reply(self, since: float) -> None:
         if self.awaited_since is None:
-            self.awaited_since = now
+            self.awaited_since = since
 
     def wait_until_reply_is_due(self) -> None:
         """Block until a heartbeat has been sent, or the attempt has ended. Waiting inside gRPC would poll."""
@@ -273,7 +273,7 @@ class OutboundLink:
     def _ping_after(self, attempt: _Attempt, now: float, intervals: float) -> None:
         if attempt.up and now - self._last_ping_at >= intervals * self._config.heartbeat_seconds:
             self._last_ping_at = now
-            attempt.ping(now)
+            attempt.ping(now - self._config.heartbeat_seconds)  # The interval before it counts as silence.
 
     def close(self) -> None:
         """Close the stream and signal the thread to stop. Use `join` to wait for it."""

@@ -38,6 +38,7 @@ def test_renewals_are_attached_until_the_stream_is_due_for_a_check():
     [
         pytest.param(None, SECOND, 100.3, id="no reply"),
         pytest.param(replace(GRANT, lease_seconds=None), SECOND, 100.3, id="denied"),
+        pytest.param(replace(GRANT, is_attached=True), SECOND, 100.3, id="only the copy got a reply"),
         pytest.param(GRANT, replace(SECOND, applied=8), 100.3, id="a write waits for the report"),
         pytest.param(GRANT, replace(SECOND, term=3), 100.3, id="new term"),
         pytest.param(GRANT, replace(SECOND, wants_lease=False, releases_lease=True), 100.3, id="release"),

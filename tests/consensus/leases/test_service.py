@@ -88,17 +88,31 @@ async def test_all_nodes_join_the_roster_and_keep_renewing_their_leases(cluster:
 
 @pytest.mark.slow
 async def test_heartbeats_of_an_idle_log_renew_the_leases_and_a_write_does_not_wait_for_them(cluster):
-    for node in cluster.nodes.values():
+    for node in cluster.running.values():
         node.log.follow_cluster_version(lambda: ATTACHED_RENEWALS_VERSION)
-    await until(lambda: all(node.leases.heartbeat_age_seconds < LEASE_SECONDS for node in cluster.nodes.values()))
+    await until(lambda: all(node.leases.heartbeat_age_seconds < LEASE_SECONDS for node in cluster.running.values()))
 
-    for node in cluster.nodes.values():
+    for node in cluster.running.values():
         node.log.attachments.put = lambda _member, _data: None  # From now on, only the streams can report and renew.
     lost_at = clock.boottime()
-    writer = next(iter(cluster.nodes.values()))
-    await writer.leases.stable_at(await writer.replica.register("writer"))
-    statuses = lambda: [node.leases.report.lease_status for node in cluster.nodes.values()]  # noqa: E731
-    await until(lambda: all(status.last_confirmed_at > lost_at + 1 for status in statuses()))
+    await cluster[cluster.others[0]].propose(1)
+    await until(lambda: all(node.status.last_confirmed_at > lost_at + 1 for node in cluster.running.values()))
+
+
+async def test_write_does_not_wait_for_a_stream_that_has_died_while_the_log_was_idle(cluster, monkeypatch):
+    monkeypatch.setattr("consensus.leases.renewals.STREAM_CHECK_SECONDS", 3600)
+    for node in cluster.running.values():
+        node.log.follow_cluster_version(lambda: ATTACHED_RENEWALS_VERSION)
+    name = cluster.others[0]
+    await until(lambda: cluster[name].leases.heartbeat_age_seconds < LEASE_SECONDS)
+
+    server = cluster[cluster.leader].leases._server
+    send = server.send
+    server.send = lambda member, message: None if member == name else send(member, message)
+    cluster[name].leases._client.send = lambda _: None
+    await cluster[name].propose(1)
+    statuses = {status.node: status for status in cluster[cluster.leader].leases.report.member_statuses}
+    assert statuses[name].applied == cluster[name].replica.applied
 
 
 async def test_acknowledged_write_is_applied_on_every_lease_holder(cluster: LeaseCluster) -> None:

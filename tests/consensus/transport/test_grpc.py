@@ -261,6 +261,18 @@ def test_link_sends_a_heartbeat_in_every_interval_only_while_it_is_in_doubt(
         assert attempt.pong_count == 2 + heartbeats
 
 
+def test_link_has_four_intervals_for_each_megabyte_of_a_backlog(manual_clock):
+    with transport_cluster("a", "b", heartbeat=1000.0) as cluster:
+        link = cluster["a"].transport._links["b"]
+        eventually(lambda: link._attempt.pong_count)
+        cluster.relays["b"].freeze()
+        assert cluster["a"].send("b", bytes(outbound.HEARTBEAT_BYTES))
+        eventually(lambda: link._attempt.awaited_since is not None)
+        for intervals, is_up in ((3.9, True), (4.1, False)):
+            link.tick(manual_clock.now + 1000.0 * intervals)
+            assert cluster["a"].recorder.is_linked("b") is is_up
+
+
 def test_slow_link_does_not_time_out(manual_clock: ManualClock) -> None:
     """The backlog takes five heartbeat intervals to arrive, and periodic heartbeats are queued behind it."""
     with transport_cluster("a", "b", heartbeat=1.0) as cluster:

@@ -60,6 +60,7 @@ CLOSE_TIMEOUT_SECONDS = 1.5
 
 _NO_ADDRESS = "127.0.0.1:0"  # No connection to port 0 can succeed.
 
+_NO_BANDWIDTH_PROBES = ("grpc.http2.bdp_probe", 0)  # To size its windows, gRPC would answer messages with pings.
 _COMMON_OPTIONS = [
     # A compressed frame could expand beyond every limit before this code sees it.
     ("grpc.per_message_compression", 0),
@@ -67,9 +68,8 @@ _COMMON_OPTIONS = [
 ]
 _SERVER_OPTIONS = [
     *_COMMON_OPTIONS,
-    # To size its windows, gRPC would answer messages with pings. This window carries 300 Mbit/s across the world.
-    ("grpc.http2.bdp_probe", 0),
-    ("grpc.http2.lookahead_bytes", 8 * 1024 * 1024),
+    _NO_BANDWIDTH_PROBES,
+    ("grpc.http2.lookahead_bytes", 8 * 1024 * 1024),  # This window carries 300 Mbit/s across the world.
     ("grpc.max_receive_message_length", MAX_FRAME_BYTES),
     ("grpc.max_send_message_length", MAX_FRAME_BYTES),
     ("grpc.so_reuseport", 0),  # Otherwise a second process on the same address would get half of the connections.
@@ -78,7 +78,7 @@ _SERVER_OPTIONS = [
     ("grpc.server_handshake_timeout_ms", 5000),
     ("grpc.absolute_max_metadata_size", 8192),
     # Keepalives free the thread of a stream whose peer disappeared without closing it.
-    ("grpc.keepalive_time_ms", 10000),
+    ("grpc.keepalive_time_ms", 15000),
     ("grpc.keepalive_timeout_ms", 10000),
 ]
 _CHANNEL_OPTIONS = [
@@ -94,7 +94,7 @@ _CHANNEL_OPTIONS = [
 ]
 _Options = Sequence[tuple[str, Any]]
 # An outbound link receives only heartbeat replies.
-_LINK_OPTIONS = [*_CHANNEL_OPTIONS, ("grpc.max_receive_message_length", 1024), ("grpc.http2.bdp_probe", 0)]
+_LINK_OPTIONS = [*_CHANNEL_OPTIONS, ("grpc.max_receive_message_length", 1024), _NO_BANDWIDTH_PROBES]
 _SERVICE_OPTIONS = [*_CHANNEL_OPTIONS, ("grpc.max_receive_message_length", 4 * 1024 * 1024)]
 
 
@@ -217,8 +217,8 @@ class GrpcTransport:
         return self._open_channel(peer, _SERVICE_OPTIONS)
 
     def async_channel(self, peer: str) -> grpc.aio.Channel:
-        """Open a channel like `channel`, but for use on the running event loop."""
-        return grpc.aio.secure_channel(*self._channel_arguments(peer, _SERVICE_OPTIONS))
+        """Open a channel like `channel`, but for small messages on the running event loop."""
+        return grpc.aio.secure_channel(*self._channel_arguments(peer, [*_SERVICE_OPTIONS, _NO_BANDWIDTH_PROBES]))
 
     def round_trip_seconds(self, peer: str) -> float | None:
         """Return the smoothed round-trip time to `peer`, or None unless the links in both directions work."""

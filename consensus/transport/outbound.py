@@ -237,7 +237,9 @@ class OutboundLink:
     def send(self, frame: bytes) -> bool:
         """Queue a frame. Return False, dropping the frame, if the link is down or its queue is full."""
         attempt = self._attempt
-        self._ping_after(attempt, clock.monotonic(), CALM_HEARTBEATS - 2)  # The two frames then arrive together.
+        # A heartbeat goes early if it can arrive together with a message, especially on a link that has few of those.
+        intervals = CALM_HEARTBEATS - 2 if attempt.messages_since_ping else 2
+        self._ping_after(attempt, clock.monotonic(), intervals)
         return attempt.up and attempt.put(frame)
 
     @property

@@ -34,7 +34,8 @@ blobs of 200 KB. The requests are sent one at a time over HTTP/1.1. The servers 
 | server | requests | work for authentication in each pull |
 | --- | ---: | --- |
 | meridian | 7 | It answers the first HEAD with 401. For `POST /token`, it checks the robot's key and signs an \
-ES256 token once in two seconds. It checks each later request against the current role bindings, and writes audit records. |
+ES256 token once in two seconds. It checks each later request against the current role bindings, and writes \
+audit records. |
 | zot, distribution | 6 | They answer the first HEAD with 401, and verify the RS256 token in each later request. They \
 hash no password. They need a separate token service, whose connection and work are left out in their favor. |
 | olareg | 5 | None. |

@@ -67,12 +67,12 @@ class CheckedReader(BlobReader):
 
     @property
     def is_remote(self) -> bool:
-        """That of the inner reader."""
+        """The value of the inner reader."""
         return self.inner.is_remote
 
     @property
     def max_gap_bytes(self) -> int:
-        """That of the inner reader."""
+        """The value of the inner reader."""
         return self.inner.max_gap_bytes
 
     def expect(self, stop: int, *, may_end_early: bool = False) -> None:

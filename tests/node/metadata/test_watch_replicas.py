@@ -232,10 +232,10 @@ async def test_leadership_ends_when_the_server_stops_between_two_calls(
     next_progress = leader.context.metadata.next_progress
     has_stopped = asyncio.Event()
 
-    async def delay_second_call(seen: Progress | None) -> Progress:
+    async def delay_second_call(seen: Progress | None, *, resources_only: bool) -> Progress:
         if seen:
             await has_stopped.wait()
-        return await next_progress(seen)
+        return await next_progress(seen, resources_only=resources_only)
 
     monkeypatch.setattr(leader.context.metadata, "next_progress", delay_second_call)
     async with in_background(leader.follow_toys()):

@@ -105,7 +105,7 @@ async def test_whole_pulls_in_both_gateways_fail_and_the_finding_counts_once(
 @pytest.mark.parametrize(
     ("has_right_parts", "is_corrupt", "passes"), [(True, False, 1), (True, True, 2), (False, False, 2)]
 )
-async def test_part_digests_can_pass_a_copy_but_not_condemn_it(gateways, has_right_parts, is_corrupt, passes):
+async def test_part_digests_can_pass_a_copy_but_not_prove_it_corrupt(gateways, has_right_parts, is_corrupt, passes):
     content = bytes(2 * CHUNK_BYTES)
     digest = add_blob(gateways.store, content)
     hasher = PartHasher()

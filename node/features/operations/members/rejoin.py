@@ -14,7 +14,6 @@ from pathlib import Path
 
 from consensus.errors import HaltKind
 from consensus.system import clock
-from consensus.system.ticks import next_tick
 from node.features.operations.members.moves import LocateRequest, Location, ask_for_location
 from node.management.controllers import Controller, ControllerContext
 from node.runtime.alarm import read_alarm
@@ -51,7 +50,7 @@ async def rejoin_after_rollback(context: ControllerContext) -> None:
 
     alarm = None
     while alarm is None or alarm.kind not in SILENCE_SECONDS:
-        await next_tick(WATCH_SECONDS)
+        await asyncio.sleep(WATCH_SECONDS)
         alarm = await asyncio.to_thread(read_alarm, config.data)
 
     if await asyncio.to_thread(has_rejoined_recently, config.data):
@@ -84,7 +83,7 @@ async def wait_until_safe(context: ControllerContext, silence_seconds: float) ->
         if reason and reason != reported:
             log.warning("rejoin_delayed", extra={"reason": reason})
         reported = reason
-        await next_tick(WATCH_SECONDS)
+        await asyncio.sleep(WATCH_SECONDS)
 
 
 CONTROLLER = Controller("rejoin", rejoin_after_rollback, on_every_member=True, needs_store=False)
